@@ -160,8 +160,14 @@ impl RunningNode {
         router
             .supervisor()
             .spawn(DEAD_LETTERS, move |context| dead_letters::write(letters.clone(), context));
-        let clickhouse = Export::new(&config.clickhouse, router.clone(), history.clone())?;
         let disk = machine.disk.clone();
+        let clickhouse = Export::new(
+            &config.clickhouse,
+            router.clone(),
+            history.clone(),
+            disk.clone(),
+            &data_dir,
+        )?;
         let tables = Tables::new(history.clone(), router.clone(), &data_dir, config.lake_tables()?);
         let current = Current::new(history.clone(), router.clone(), &data_dir);
         let app = App::new(

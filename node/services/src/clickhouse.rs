@@ -4,13 +4,13 @@
 pub mod audit;
 mod compare;
 mod count;
-mod deletion_log;
-mod erasures;
+mod deletions;
 mod events;
 mod files;
 mod read;
 mod write;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -28,12 +28,14 @@ use tallymesh_cluster::meta::clickhouse::{Spread, Spreads};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
+use tallymesh_storage::disk::Disk;
 use tallymesh_supervision::Context;
 use tokio::task::JoinSet;
 
 use crate::config::{ClickHouse, ConfigError};
 use crate::lake::History;
 use crate::node::metrics::{Counter, Exposition, Kind};
+use deletions::Deletions;
 use events::EventsStatus;
 
 /// How often to check for work.
@@ -82,7 +84,7 @@ pub struct Export {
     events: Counter,
     events_status: Mutex<EventsStatus>,
     exports_events: bool,
-    erasure_failure: Mutex<Option<Failure>>,
+    deletions: Deletions,
 }
 
 impl Export {
@@ -94,6 +96,8 @@ impl Export {
         config: &ClickHouse,
         router: ShardRouter,
         history: Arc<History>,
+        disk: Arc<dyn Disk>,
+        data_dir: &Path,
     ) -> Result<Option<Arc<Self>>, ConfigError> {
         let Some(target) = config.target()? else { return Ok(None) };
         let options = Options {
@@ -103,6 +107,7 @@ impl Export {
         Ok(Some(Arc::new(Self {
             server: Server::new(&target),
             clock: router.clock(),
+            deletions: Deletions::open(disk, data_dir, router.cluster_id()),
             router,
             history,
             grains: Grain::ALL
@@ -119,7 +124,6 @@ impl Export {
             events: Counter::default(),
             events_status: Mutex::default(),
             exports_events: config.events,
-            erasure_failure: Mutex::default(),
             target,
         })))
     }
@@ -147,7 +151,7 @@ impl Export {
             ),
             written_ms: status.written_ms.map(wall_ms),
             compared_ms: status.compared_ms.map(wall_ms),
-            trouble: self.warning(),
+            trouble: Some(self.warnings().join(". ")).filter(|all| !all.is_empty()),
         }
     }
 
@@ -156,8 +160,8 @@ impl Export {
     pub async fn run(self: Arc<Self>, context: Context) {
         tokio::select! {
             () = self.clone().send_rollups(context) => {}
-            // Erasures are still due if the export of events has been turned off since.
-            () = self.keep_erasing() => {}
+            // Deletions are still due if the export of events has been turned off since.
+            () = self.keep_deleting() => {}
         }
     }
 
@@ -376,25 +380,25 @@ impl Export {
         })
     }
 
-    /// Why ClickHouse is behind, for `/health`. `None` if it is not.
-    pub fn warning(&self) -> Option<String> {
+    /// Why ClickHouse is behind, for `/health`. Empty if it is not.
+    pub fn warnings(&self) -> Vec<String> {
+        let events = self.events_status.lock().warning.clone();
+        self.rollup_warning().into_iter().chain(events).chain(self.deletion_warnings()).collect()
+    }
+
+    fn rollup_warning(&self) -> Option<String> {
         let status = self.status();
         if let Some(failure) = status.failure {
-            let what = if failure.passes { "retrying" } else { "needs a manual fix" };
             return Some(format!(
-                "cannot export rollups to ClickHouse ({what}): {failure}. {} hourly rollups are \
-                 waiting",
+                "cannot export rollups to ClickHouse {}. {} hourly rollups are waiting",
+                explain(&failure),
                 status.waiting
             ));
         }
-        let rollups = status.unreadable.map(|why| {
-            format!("ClickHouse may lack rollups whose history cannot be read (retrying): {why}")
-        });
-        let events = self.events_status.lock().warning.clone();
-        let erasures = self.erasure_warning();
-        let gaps = Vec::from_iter([events, erasures, rollups].into_iter().flatten());
-        if !gaps.is_empty() {
-            return Some(gaps.join(". "));
+        if let Some(why) = status.unreadable {
+            return Some(format!(
+                "ClickHouse may lack rollups whose history cannot be read (retrying): {why}"
+            ));
         }
         let minutes = (self.now_ms() - status.compared_ms?) / MINUTE_MS;
         let why = status.overdue?;
@@ -412,7 +416,7 @@ impl Export {
         let is_up = status.failure.is_none()
             && status.unreadable.is_none()
             && events.warning.is_none()
-            && self.erasure_warning().is_none();
+            && self.deletion_warnings().is_empty();
         out.single(
             "tallymesh_clickhouse_up",
             Gauge,
@@ -424,6 +428,12 @@ impl Export {
             Gauge,
             "History files whose raw events have yet to be exported to ClickHouse.",
             events.files_left as f64,
+        );
+        out.single(
+            "tallymesh_clickhouse_pending_deleted_events",
+            Gauge,
+            "Deleted events that this node has yet to delete from ClickHouse.",
+            self.deletion_log().pending().count() as f64,
         );
         out.single(
             "tallymesh_clickhouse_pending_erasures",
@@ -499,6 +509,11 @@ impl Export {
             self.withdrawn.get() as f64,
         );
     }
+}
+
+/// Says whether a failure needs somebody's help, and what it is.
+fn explain(failure: &Failure) -> String {
+    format!("({}): {failure}", if failure.passes { "retrying" } else { "needs a manual fix" })
 }
 
 /// Explains that ClickHouse has newer rows than the shard, which would override whatever the shard

@@ -1,6 +1,8 @@
 //! A complete node with a real ClickHouse: queries there return the same numbers as the node.
 
 #[cfg(feature = "lake")]
+mod deletions;
+#[cfg(feature = "lake")]
 mod history;
 
 use std::collections::BTreeMap;

@@ -1,10 +1,31 @@
-//! When the export returns to data whose history files it could not read. A bucket may be back in
-//! seconds, while an archived file takes hours and a lost one never comes back.
+//! How long the export pauses before it repeats what has failed.
 
-const FIRST_PAUSE_MS: i64 = 2_000;
-const PAUSE_MAX_MS: i64 = 300_000;
+use std::time::Duration;
 
-/// The pause after so many failures in a row, in milliseconds.
-pub(crate) fn unreadable_pause_ms(failures: u32) -> i64 {
-    (FIRST_PAUSE_MS << failures.saturating_sub(1).min(16)).min(PAUSE_MAX_MS)
+/// A pause that doubles with each failure, up to a maximum.
+#[derive(Clone, Copy, Debug)]
+pub struct Backoff {
+    pub(crate) first_ms: i64,
+    pub(crate) max_ms: i64,
+}
+
+impl Backoff {
+    /// For writes of rollups.
+    pub(crate) const ROLLUPS: Self = Self { first_ms: 250, max_ms: 60_000 };
+    /// For inserts of raw events.
+    pub const EVENTS: Self = Self { first_ms: 1_000, max_ms: 60_000 };
+    /// For deletions. Each attempt may read the whole table.
+    pub const DELETIONS: Self = Self { first_ms: 2_000, max_ms: 300_000 };
+    /// For history files. A bucket may be back in seconds, while an archived file takes hours and a
+    /// lost one never comes back.
+    pub(crate) const UNREADABLE: Self = Self { first_ms: 2_000, max_ms: 300_000 };
+
+    /// The pause after so many failures in a row. Without a failure, it is the first pause.
+    pub fn pause(self, failures: u32) -> Duration {
+        Duration::from_millis(self.pause_ms(failures).unsigned_abs())
+    }
+
+    pub(crate) fn pause_ms(self, failures: u32) -> i64 {
+        (self.first_ms << failures.saturating_sub(1).min(16)).min(self.max_ms)
+    }
 }

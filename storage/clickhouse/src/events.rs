@@ -1,7 +1,8 @@
 //! Encodes rows of the events table in ClickHouse's RowBinary format. [`cursor`] knows which events
-//! have been sent.
+//! have been sent, and [`deletions`] which have to be deleted again.
 
 pub mod cursor;
+pub mod deletions;
 
 use std::ops::RangeInclusive;
 

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::hash::ShardId;
 
+use crate::backoff::Backoff;
 use crate::compare::Stretch;
 use crate::server::Failure;
 use batch::Due;
@@ -42,9 +43,6 @@ const ASK_EVERY_MS: i64 = 1_000;
 const BATCH_AGE_MS: i64 = 2_000;
 /// A batch is also written when this many metric hours are waiting.
 const BATCH_HOURS: usize = 1_024;
-/// Delay after the first failure. It doubles with each further failure.
-const RETRY_MS: i64 = 250;
-const RETRY_MAX_MS: i64 = 60_000;
 /// A warning is reported when the last comparison is this many intervals old.
 const OVERDUE_TIMES: i64 = 3;
 
@@ -337,9 +335,9 @@ impl Flusher {
             Err(failure) => {
                 // Failures that need manual intervention are retried at the longest interval.
                 let wait_ms = if failure.passes {
-                    (RETRY_MS << self.failures.min(10)).min(RETRY_MAX_MS)
+                    Backoff::ROLLUPS.pause_ms(self.failures + 1)
                 } else {
-                    RETRY_MAX_MS
+                    Backoff::ROLLUPS.max_ms
                 };
                 self.failures += 1;
                 self.retry_ms = now_ms.saturating_add(wait_ms);
@@ -354,7 +352,7 @@ impl Flusher {
         let left_out = self.hear(answer, now_ms);
         for id in left_out.iter().flat_map(|left_out| &left_out.shards) {
             if let Some(shard) = self.shards.get_mut(id) {
-                shard.retry_ms = now_ms.saturating_add(RETRY_MS);
+                shard.retry_ms = now_ms.saturating_add(Backoff::ROLLUPS.first_ms);
             }
         }
         for ((id, hour), mut waiting) in std::mem::take(&mut self.writing) {

@@ -10,7 +10,7 @@
 //!   values or users.
 //! - [`server`] is the client.
 
-mod backoff;
+pub mod backoff;
 pub mod compare;
 pub mod contents;
 pub mod events;

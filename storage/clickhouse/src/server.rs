@@ -1,6 +1,7 @@
 //! Client for a ClickHouse server over HTTP, and the interpretation of its errors.
 
 mod check;
+mod delete;
 mod erase;
 mod owner;
 mod replicas;
@@ -28,21 +29,22 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Settings for every request. With ClickHouse's defaults it may answer before rows are written,
 /// drop rows that are written again after a deletion, or refuse late events of many months. A
-/// server can also be configured to make columns nullable, which our encoding does not expect.
-const SETTINGS: [(&str, &str); 5] = [
+/// server can also be configured to make columns nullable, to answer from a cache, or to refuse
+/// queries that read a whole table.
+const SETTINGS: [(&str, &str); 8] = [
     ("async_insert", "0"),
     ("data_type_default_nullable", "0"),
+    ("force_index_by_date", "0"),
+    ("force_primary_key", "0"),
     ("insert_deduplicate", "0"),
     ("max_partitions_per_insert_block", "0"),
     ("output_format_json_quote_64bit_integers", "0"),
+    ("use_query_cache", "0"),
 ];
 
 /// Error codes that are temporary: too busy, timed out, not reachable, read-only, too many parts,
 /// no quorum, Keeper.
 const PASSING: [u32; 14] = [159, 202, 203, 209, 210, 241, 242, 252, 279, 285, 319, 425, 439, 999];
-
-/// Maximum number of ranges in one statement. ClickHouse accepts 256 KiB of text.
-const STRETCHES_AT_ONCE: usize = 2_000;
 
 const TOO_MANY_BYTES: u32 = 307;
 /// Error codes of a query that exceeds a limit of ClickHouse: rows, time, speed, memory, bytes.
@@ -235,41 +237,6 @@ impl Server {
         .await
     }
 
-    /// Deletes events of a Tallymesh shard by number, given as half-open ranges. After `Ok` no
-    /// query finds them.
-    ///
-    /// # Errors
-    /// Errors of ClickHouse.
-    pub async fn delete_events(&self, shard: u16, numbers: &[(u64, u64)]) -> Result<(), Failure> {
-        for numbers in numbers.chunks(STRETCHES_AT_ONCE) {
-            self.run(&format!(
-                "DELETE FROM {}.{EVENTS} WHERE {}",
-                self.place.database,
-                of_events(shard, numbers)
-            ))
-            .await?;
-        }
-        Ok(())
-    }
-
-    /// Whether any of these events is stored.
-    ///
-    /// # Errors
-    /// Errors of ClickHouse.
-    pub async fn has_events(&self, shard: u16, numbers: &[(u64, u64)]) -> Result<bool, Failure> {
-        for numbers in numbers.chunks(STRETCHES_AT_ONCE) {
-            let sql = format!(
-                "SELECT 1 FROM {}.{EVENTS} WHERE {} LIMIT 1",
-                self.place.database,
-                of_events(shard, numbers)
-            );
-            if !self.ask::<(u8,)>(&sql).await?.is_empty() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// Returns the migrations that were never run on this server, or whose tables or views are
     /// missing.
     async fn lacking(&self) -> Result<Vec<Migration>, Failure> {
@@ -351,22 +318,6 @@ impl Server {
         }
         Ok(pending)
     }
-}
-
-/// Returns the SQL condition that selects events of a Tallymesh shard, given non-overlapping ranges
-/// of event numbers.
-///
-/// The condition tests whether the nearest boundary below a number is the start of a range. With a
-/// separate condition for each range, ClickHouse would take seconds to plan each statement.
-fn of_events(shard: u16, numbers: &[(u64, u64)]) -> String {
-    let firsts: Vec<u64> = numbers.iter().map(|(first, _)| *first).collect();
-    let borders: Vec<u64> = numbers.iter().flat_map(|(first, end)| [*first, *end]).collect();
-    // `roundDown` also maps numbers below the lowest border to that border, so they must be
-    // excluded separately.
-    let lowest = firsts.iter().min().unwrap_or(&0);
-    format!(
-        "shard = {shard} AND number >= {lowest} AND roundDown(number, {borders:?}) IN {firsts:?}"
-    )
 }
 
 /// Escapes a text for use between quotes.

@@ -1,5 +1,7 @@
 //! Tests with a real ClickHouse server.
 
+mod deletions;
+
 use bytes::Bytes;
 use serde_json::Value;
 use tallymesh_protocol::aggregate::{Accumulator, Wants};
@@ -11,7 +13,7 @@ use crate::compare::{self, Stretch, Sums};
 use crate::events::cursor::Checkpoint;
 use crate::rows::{Row, row_key, version};
 use crate::schema::MIGRATIONS;
-use crate::server::{Checkpoints, Erasure, Progress, Replicas, Server, Target};
+use crate::server::{Checkpoints, Progress, Replicas, Server, Target};
 use crate::test_server::{TestServer, WRITER};
 
 const ALL: Wants =
@@ -211,40 +213,6 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
 }
 
 #[tokio::test]
-async fn an_erasure_deletes_what_these_people_had_sent_to_this_tenant() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let clickhouse = TestServer::start_with_writer(dir.path()).await;
-    let target = clickhouse.target("analytics");
-    let (admin, node) =
-        (Server::new(&target), Server::new(&Target { user: WRITER.to_owned(), ..target }));
-    admin.migrate().await.expect("the tables are created");
-    let rows = r"INSERT INTO analytics.events (number, tenant, user_id, anonymous_id, received) VALUES
-        (1, 'shop', 'u1', NULL, 1000), (2, 'shop', NULL, 'u1', 2000), (3, 'shop', 'u1', NULL, 2001),
-        (4, 'blog', 'u1', NULL, 1000), (5, 'shop', 'U1', NULL, 1000), (6, 'shop', NULL, NULL, 1000),
-        (7, 'shop', 'u4999', 'x', 1000), (8, 'shop', 'u4999', 'x', 1001),
-        (9, 'shop', 'ü\'s long id?', NULL, 1000)";
-    admin.run(rows).await.expect("they are inserted");
-    let erasures = [
-        Erasure::new(&["u1", "ü's long id?", ""].map(str::to_owned), 2_000),
-        Erasure::new(&Vec::from_iter((0..5_000).map(|n| format!("u{n}"))), 1_000),
-    ];
-    assert!(node.erase("shop", &erasures).await.is_err_and(|refused| !refused.passes));
-
-    // An earlier attempt is stuck in ClickHouse.
-    let stuck = "ALTER TABLE analytics.events DELETE WHERE throwIf(sipHash64(number) > 0) \
-                 SETTINGS mutations_sync = 0";
-    admin.run(stuck).await.expect("it is accepted");
-    assert!(admin.erase("shop", &erasures).await.is_err_and(|waits| waits.passes));
-    assert_eq!(one::<(u8,)>(&admin, "SELECT count() FROM system.mutations").await, (1,));
-    admin.run("KILL MUTATION WHERE 1").await.expect("it is removed");
-
-    assert_eq!(admin.erase("shop", &erasures).await, Ok(()));
-    let left = "SELECT arraySort(groupArray(number)) FROM analytics.events";
-    assert_eq!(one::<(Vec<u8>,)>(&admin, left).await.0, [3, 4, 5, 6, 8]);
-    assert_eq!(node.erase("shop", &erasures).await, Ok(()), "nothing is left to delete");
-}
-
-#[tokio::test]
 async fn old_databases_are_migrated_and_views_are_optional() {
     let dir = tempfile::tempdir().expect("a directory");
     let clickhouse = TestServer::start_with_writer(dir.path()).await;
@@ -379,54 +347,6 @@ async fn a_database_belongs_to_one_cluster_and_rows_go_to_a_replica_that_answers
     let (events,): (u64,) =
         one(&server, "SELECT sum(events) FROM analytics.rollups_1h FINAL").await;
     assert_eq!((events, replicas.shards()), (10, 2));
-}
-
-#[tokio::test]
-async fn events_inserted_after_their_deletion_are_found_and_deleted_again() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let clickhouse = TestServer::start(dir.path()).await;
-    let server = Server::new(&clickhouse.target("analytics"));
-    server.migrate().await.expect("the schema");
-    // Simulates an insert from a leader that does not know yet that it was deposed.
-    let late = "INSERT INTO analytics.events (tenant, event, time, received, weight, properties, \
-                properties_omitted, shard, number, version) SELECT 'default', 'buy', now64(3), \
-                now64(3), 1, '{}', 0, 2, number, number FROM numbers(10)";
-    let gone = [(0, 3), (7, 8)];
-    for _ in 0..2 {
-        server.run(late).await.expect("they are written");
-        assert_eq!(
-            (server.has_events(2, &gone).await, server.has_events(3, &gone).await),
-            (Ok(true), Ok(false))
-        );
-        server.delete_events(2, &gone).await.expect("they go");
-        assert_eq!(
-            (server.has_events(2, &gone).await, server.has_events(2, &[(3, 7)]).await),
-            (Ok(false), Ok(true))
-        );
-    }
-}
-
-#[tokio::test]
-async fn exactly_the_events_in_thousands_of_ranges_are_deleted() {
-    const BEGIN: u64 = (1 << 53) + 1;
-    let dir = tempfile::tempdir().expect("a directory");
-    let clickhouse = TestServer::start(dir.path()).await;
-    let server = Server::new(&clickhouse.target("analytics"));
-    server.migrate().await.expect("the schema");
-    let insert = format!(
-        "INSERT INTO analytics.events (tenant, event, time, received, weight, properties, \
-         properties_omitted, shard, number, version) SELECT 'default', 'buy', now64(3), now64(3), \
-         1, '{{}}', 0, 2, number, number FROM numbers({BEGIN}, 25010)"
-    );
-    server.run(&insert).await.expect("they are written");
-    let gone: Vec<(u64, u64)> =
-        (1..=2_500).map(|n| (BEGIN + 10 * n, BEGIN + 10 * n + 1 + n % 9)).collect();
-    server.delete_events(2, &gone).await.expect("they go");
-
-    let stays = |number: &u64| !gone.iter().any(|(first, end)| (first..end).contains(&number));
-    let expected: Vec<(u64,)> = (BEGIN..BEGIN + 25_010).filter(stays).map(|n| (n,)).collect();
-    let left = server.ask::<(u64,)>("SELECT number FROM analytics.events ORDER BY number").await;
-    assert!(left == Ok(expected));
 }
 
 /// Quantiles must be within 1 % of the true ones for all values. ClickHouse's own sketch is not

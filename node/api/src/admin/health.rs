@@ -178,9 +178,8 @@ impl Health {
             (false, false) => Status::Failing,
             (false, true) => Status::Degraded,
         };
-        let clickhouse = app.clickhouse.as_ref().and_then(|export| export.warning());
+        let clickhouse = app.clickhouse.iter().flat_map(|export| export.warnings());
         let clickhouse = clickhouse
-            .into_iter()
             .chain(audit.filter(|(_, concerns_answers)| !concerns_answers).map(|(told, _)| told));
         let visitors = app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms()));
         Self {

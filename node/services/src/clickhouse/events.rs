@@ -1,6 +1,6 @@
 //! Exports raw events to ClickHouse if configured, from the shards that this node leads. All
 //! replicas give an event the same number, so a new leader continues from the checkpoint that
-//! ClickHouse has, and duplicates are merged there. Deleted events are deleted there, too.
+//! ClickHouse has, and duplicates are merged there.
 //!
 //! Each round sends the new events of every shard, and a few of the history files that its
 //! [`Cursor`] asks for. So neither years of history nor an unreadable file hold up new events.
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
+use tallymesh_clickhouse::backoff::Backoff;
 use tallymesh_clickhouse::events::EVENTS;
 use tallymesh_clickhouse::events::cursor::{Checkpoint, Cursor};
 use tallymesh_clickhouse::server::{Checkpoints, Failure, Replicas};
@@ -25,16 +26,12 @@ use tallymesh_storage::windows::KeptFile;
 use tallymesh_supervision::Context;
 use tokio::time::{Instant, timeout_at};
 
-use super::deletion_log::DeletionLog;
 use super::read::look;
 use super::{Export, set_back};
 use batch::{Batch, Source};
 
 /// Interval between inserts, which combine all shards. A round waits as long for history files.
 const SEND_EVERY: Duration = Duration::from_secs(2);
-/// Initial and maximum pause after a failure. The pause doubles each time.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
 /// Rows are inserted when they reach this size.
 const INSERT_BYTES: usize = 16 << 20;
 /// Maximum number of history files that are queued for reading. Only a few are open at a time.
@@ -68,9 +65,6 @@ struct Sender {
     epoch: u32,
     /// Files that are being fetched. A download may take many rounds.
     queue: Option<BoxStream<'static, (ShardId, OpenedFile)>>,
-    deletions: DeletionLog,
-    /// Why ClickHouse refuses deletions, and when it last did.
-    refused_deletion: Option<(Failure, Instant)>,
     /// Why the new events of a shard could not be read in the last round.
     damage: Option<String>,
 }
@@ -78,7 +72,7 @@ struct Sender {
 impl Export {
     /// Exports events until the node stops.
     pub async fn send_events(self: Arc<Self>, mut context: Context) {
-        let (mut sender, mut wait, mut retry) = (Sender::new(self.clone()), SEND_EVERY, RETRY);
+        let (mut sender, mut wait, mut failures) = (Sender::new(self.clone()), SEND_EVERY, 0);
         loop {
             let round = async {
                 tokio::time::sleep(wait).await;
@@ -90,10 +84,10 @@ impl Export {
                 sent
             };
             let Some(sent) = context.wait(round).await else { return };
-            (wait, retry) = match sent {
-                Ok(true) => (Duration::ZERO, RETRY),
-                Ok(false) => (SEND_EVERY, RETRY),
-                Err(_) => (retry, RETRY_MAX.min(2 * retry)),
+            (wait, failures) = match sent {
+                Ok(true) => (Duration::ZERO, 0),
+                Ok(false) => (SEND_EVERY, 0),
+                Err(_) => (Backoff::EVENTS.pause(failures + 1), failures + 1),
             };
             let status = sender.status(sent.err());
             let before = std::mem::replace(&mut *self.events_status.lock(), status.clone());
@@ -115,8 +109,6 @@ impl Sender {
             doubts_saved: true,
             epoch: 0,
             queue: None,
-            deletions: DeletionLog::default(),
-            refused_deletion: None,
             damage: None,
         }
     }
@@ -126,8 +118,6 @@ impl Sender {
         let warning = if let Some(why) = failure.map(|failure| failure.text).or(self.damage.clone())
         {
             Some(format!("cannot export raw events to ClickHouse (retrying): {why}"))
-        } else if let Some((why, _)) = &self.refused_deletion {
-            Some(format!("deleted events stay in ClickHouse (needs a manual fix): {why}"))
         } else {
             unreadable.next().map(|why| {
                 let files = 1 + unreadable.count();
@@ -149,17 +139,25 @@ impl Sender {
         }
         // While another node led a shard, it may have exported events.
         self.cursors.retain(|shard, _| led.contains(shard));
-        self.deletions.keep_only(&led);
-        let replicas = self.export.prepare().await?;
-        if self.doubts_saved || self.epoch != self.export.epoch() || led.len() > self.cursors.len()
-        {
-            self.load_checkpoints(&replicas, &led).await?;
-        }
-        let mut batch = Batch::new(self.export.spreads(), self.epoch);
-        let (mut shards, mut has_more) = (BTreeMap::new(), false);
-        self.damage = None;
+        let replicas = match self.connect(&led).await {
+            Ok(replicas) => replicas,
+            Err(failure) => {
+                self.note_deletions(&led).await;
+                return Err(failure);
+            }
+        };
+        let mut shards = BTreeMap::new();
         for shard in led {
-            let Some(pinned) = self.pin(shard).await? else { continue };
+            shards.extend(self.pin(shard).await?.map(|pinned| (shard, pinned)));
+        }
+        // The last round is over and this one leaves these events out, so no insert follows their
+        // deletion.
+        for (shard, pinned) in &shards {
+            self.export.deletion_log().observe(*shard, pinned.events.taken());
+        }
+        let (mut batch, mut has_more) = (Batch::new(self.export.spreads(), self.epoch), false);
+        self.damage = None;
+        for (&shard, pinned) in &shards {
             match batch.add_new_events(shard, &pinned.events, pinned.applied_index).await {
                 Ok(is_behind) => has_more |= is_behind,
                 Err(why) => self.damage = Some(why),
@@ -167,14 +165,30 @@ impl Sender {
             if batch.bytes() >= INSERT_BYTES {
                 self.insert(&replicas, &mut batch).await?;
             }
-            shards.insert(shard, pinned);
         }
         has_more |= self.add_files(&shards, &mut batch).await;
         self.insert(&replicas, &mut batch).await?;
         self.save_checkpoints(&replicas).await?;
-        // Deletions come last, so that no insert of this round can follow them.
-        self.delete(&replicas, &shards).await?;
         Ok(has_more)
+    }
+
+    async fn connect(&mut self, led: &[ShardId]) -> Result<Arc<Replicas>, Failure> {
+        let replicas = self.export.prepare().await?;
+        if self.doubts_saved || self.epoch != self.export.epoch() || led.len() > self.cursors.len()
+        {
+            self.load_checkpoints(&replicas, led).await?;
+        }
+        Ok(replicas)
+    }
+
+    /// Notes deleted events during an outage, which may last longer than the shards remember them.
+    async fn note_deletions(&mut self, led: &[ShardId]) {
+        for &shard in led {
+            let deleted = look(&self.export.router, shard, |state| state.taken().clone()).await;
+            if let Some(deleted) = deleted {
+                self.export.deletion_log().observe(shard, &deleted);
+            }
+        }
     }
 
     /// Starts each shard at its checkpoint. A cursor that wrote this checkpoint knows more, and
@@ -298,31 +312,6 @@ impl Sender {
             match source {
                 Source::NewEvents { end, complete_at } => cursor.events_sent(end, complete_at),
                 Source::File(name) => cursor.file_sent(name),
-            }
-        }
-        Ok(())
-    }
-
-    /// Carries out the deletions that are due. A user who may not delete can still insert, so such
-    /// a refusal pauses only the deletions.
-    async fn delete(
-        &mut self,
-        replicas: &Replicas,
-        shards: &BTreeMap<ShardId, Pinned>,
-    ) -> Result<(), Failure> {
-        if self.refused_deletion.as_ref().is_some_and(|(_, at)| at.elapsed() < RETRY_MAX) {
-            return Ok(());
-        }
-        self.refused_deletion = None;
-        for (shard, pinned) in shards {
-            let (taken, now_ms) = (pinned.events.taken(), self.export.now_ms());
-            let Some(due) = self.deletions.due(*shard, taken, now_ms) else { continue };
-            match self.deletions.carry_out(due, replicas, *shard, taken.clone(), now_ms).await {
-                Err(failure) if !failure.passes => {
-                    self.refused_deletion = Some((failure, Instant::now()));
-                    break;
-                }
-                done => done?,
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::{ExtraKeys, PinnedKeys, PinnedWindows, WindowsOf};
-use tallymesh_storage::windows::{ScanStopped, WindowRow};
+use tallymesh_storage::windows::WindowRow;
 use tokio::time::Instant;
 
 use super::files::{BatchFiles, Unreadable};
@@ -108,10 +108,8 @@ pub enum ReadError {
     /// The shard does not respond, or another node leads it.
     NoAnswer,
     Unopened(Vec<Unreadable>),
-    /// One of the files is open, but cannot be decoded.
+    /// The files are open, but one is damaged, or their windows need too much memory together.
     Undecodable,
-    /// The windows need too much memory to be read together.
-    TooLarge,
 }
 
 impl RollupReader {
@@ -162,10 +160,8 @@ impl RollupReader {
                     .read()
                     .map(|(windows, extra)| (Box::new(windows) as Windows, extra))
             };
-            let (windows, extra) = match tokio::task::spawn_blocking(read).await {
-                Ok(Ok(read)) => read,
-                Ok(Err(ScanStopped::TooManyCells { .. })) => return Err(ReadError::TooLarge),
-                _ => return Err(ReadError::Undecodable),
+            let Ok(Ok((windows, extra))) = tokio::task::spawn_blocking(read).await else {
+                return Err(ReadError::Undecodable);
             };
             let whole_from_ms = whole_from_ms(&retention, grain, now_ms);
             grains.push(GrainWindows { grain, whole_from_ms, extra, windows });

@@ -130,7 +130,7 @@ fn narrow(
                 }
             }
         }
-        ReadError::Undecodable | ReadError::TooLarge => {}
+        ReadError::Undecodable => {}
     }
     match page.as_slice() {
         [] => Vec::new(),

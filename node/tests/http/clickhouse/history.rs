@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use tallymesh_clickhouse::test_server::WRITER;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::HOUR_MS;
@@ -138,14 +137,14 @@ fn bring_back(hidden: &[PathBuf]) {
     }
 }
 
-fn with_events(url: String) -> impl FnOnce(&mut Config) {
+pub(super) fn with_events(url: String) -> impl FnOnce(&mut Config) {
     |config| (config.clickhouse.url, config.clickhouse.events) = (url, true)
 }
 
-const EVENTS: &str = "SELECT count() FROM analytics.events FINAL";
+pub(super) const EVENTS: &str = "SELECT count() FROM analytics.events FINAL";
 const ROLLED_UP: &str = "SELECT sum(events) FROM analytics.metrics_daily";
 
-async fn until_number(server: &Server, sql: &str, right: u64) {
+pub(super) async fn until_number(server: &Server, sql: &str, right: u64) {
     in_time(&format!("{sql} is {right}"), async {
         while server.ask::<(u64,)>(sql).await != Ok(vec![(right,)]) {
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -154,7 +153,7 @@ async fn until_number(server: &Server, sql: &str, right: u64) {
     .await;
 }
 
-async fn until_warning(node: &TestNode, words: &[&str]) {
+pub(super) async fn until_warning(node: &TestNode, words: &[&str]) {
     let has_all = |warnings: String| words.iter().all(|word| warnings.contains(word));
     in_time(words[0], async {
         while !has_all(node.get("/health").await.body["warnings"].to_string()) {
@@ -256,60 +255,4 @@ async fn expired_events_are_not_exported() {
     node.restart_with(with_events(clickhouse.url())).await;
     until_number(&server, &format!("{EVENTS} WHERE event = 'page_view'"), 88).await;
     assert_eq!(server.ask(&format!("{EVENTS} WHERE event = 'buy'")).await, Ok(vec![(2,)]));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_person_is_forgotten_in_clickhouse_after_their_events_have_expired_here() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut clickhouse = TestServer::start_with_writer(dir.path()).await;
-    let server = Server::new(&clickhouse.target("analytics"));
-    let clock = ForwardClock::new();
-    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
-    let mut node = TestNode::start_on(machine, crowded).await;
-    node.restart_with(with_events(clickhouse.url())).await;
-    node.set(json!({"retention.metrics": r#"{ buy = { raw = "1h" } }"#})).await;
-    // Events 5 and 102 are those of u5. The first is a purchase.
-    assert!(node.post_ndjson(events(0, 100)).await.is_ok());
-    until_number(&server, EVENTS, 100).await;
-    clock.advance(2 * HOUR_MS);
-    assert!(node.post_ndjson(events(100, 101)).await.is_ok());
-    let listed = format!("/v1/events?metric=buy&{RANGE}");
-    in_time("expiry", async { while !node.get(&listed).await.body["data"][1].is_null() {} }).await;
-
-    clickhouse.kill();
-    node.take_back("/v1/events/forget", json!({"users": ["u5"]})).await;
-    clock.advance(1_000);
-    assert!(node.post_ndjson(events(102, 103)).await.is_ok());
-    assert_eq!(node.metric("tallymesh_clickhouse_pending_erasures").await, 1.0);
-    node.stop().await;
-    clickhouse.restart().await;
-    node.restart_with(|config| config.clickhouse.user = WRITER.to_owned()).await;
-    until_warning(&node, &["forgotten people may still be in ClickHouse"]).await;
-    let of_u5 = "SELECT sum(toUInt64(event_id)) FROM analytics.events FINAL WHERE user_id = 'u5'";
-    until_number(&server, of_u5, 5 + 102).await;
-
-    node.config.clickhouse.events = false;
-    node.restart_with(|config| config.clickhouse.user = "default".to_owned()).await;
-    node.until("tallymesh_clickhouse_pending_erasures", |pending| pending == 0.0).await;
-    assert_eq!(server.ask(of_u5).await, Ok(vec![(102,)]));
-    assert_eq!(server.ask(EVENTS).await, Ok(vec![(101,)]));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_refused_deletion_is_reported_and_does_not_stop_new_events() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let clickhouse = TestServer::start_with_writer(dir.path()).await;
-    let server = Server::new(&clickhouse.target("analytics"));
-    server.migrate().await.expect("the tables are created");
-    let mut node = TestNode::start_with(crowded).await;
-    node.config.clickhouse.user = WRITER.to_owned();
-    node.restart_with(with_events(clickhouse.url())).await;
-    assert!(node.post_ndjson(events(0, 100)).await.is_ok());
-    until_number(&server, EVENTS, 100).await;
-    node.take_back("/v1/events/delete", json!({"event": "buy", "from": "2026-01-01"})).await;
-    until_warning(&node, &["deleted events stay in ClickHouse"]).await;
-    assert!(node.post_ndjson(events(100, 110)).await.is_ok());
-    until_number(&server, EVENTS, 110).await;
-    node.restart_with(|config| config.clickhouse.user = "default".to_owned()).await;
-    until_number(&server, EVENTS, 90).await;
 }

@@ -50,6 +50,20 @@ impl Numbers {
         all.into_iter().for_each(|stretch| self.put(stretch));
     }
 
+    /// The numbers that are not in `other`.
+    pub fn without(&self, other: &Self) -> Self {
+        let mut left = Vec::new();
+        for &(mut first, end) in &self.0 {
+            let from = other.0.partition_point(|hole| hole.1 <= first);
+            for hole in other.0[from..].iter().take_while(|hole| hole.0 < end) {
+                left.extend((first < hole.0).then_some((first, hole.0)));
+                first = hole.1;
+            }
+            left.extend((first < end).then_some((first, end)));
+        }
+        Self(left)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -208,6 +222,14 @@ fn encode(stretches: &[(u64, u64)], ids: &[u64]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn differences_of_sets_agree_with_those_of_bits() {
+        let set = |bits: u8| Numbers::of((0..8).filter(|n| bits >> n & 1 == 1).collect());
+        for (a, b) in (0..128).flat_map(|a| (0..128).map(move |b| (a, b))) {
+            assert_eq!(set(a).without(&set(b)), set(a & !b));
+        }
+    }
 
     #[test]
     fn numbers_in_any_order_are_encoded_as_few_ranges() {

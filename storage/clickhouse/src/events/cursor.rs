@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use tallymesh_protocol::history::HistoryFile;
 
-use crate::backoff::unreadable_pause_ms;
+use crate::backoff::Backoff;
 
 /// The part of a [`Cursor`] that ClickHouse keeps. An outdated one is still true, so it does not
 /// matter which of several leaders saves last.
@@ -119,7 +119,7 @@ impl Cursor {
 
     pub fn file_failed(&mut self, name: String, why: String, now_ms: i64) {
         let failures = self.unreadable.get(&name).map_or(1, |file| file.failures + 1);
-        let retry_ms = now_ms.saturating_add(unreadable_pause_ms(failures));
+        let retry_ms = now_ms.saturating_add(Backoff::UNREADABLE.pause_ms(failures));
         self.unreadable.insert(name, Unreadable { failures, retry_ms, why });
     }
 }

@@ -7,11 +7,8 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::Grain;
 
 use super::rounds::Month;
-use super::{
-    Compared, Differing, Effect, Flusher, MetricHour, OVERDUE_TIMES, RETRY_MAX_MS, RETRY_MS,
-    Status, Wanted,
-};
-use crate::backoff::unreadable_pause_ms;
+use super::{Compared, Differing, Effect, Flusher, MetricHour, OVERDUE_TIMES, Status, Wanted};
+use crate::backoff::Backoff;
 
 impl Flusher {
     pub(super) fn take_survey(&mut self, months: Result<Vec<Month>, String>, now_ms: i64) {
@@ -26,7 +23,7 @@ impl Flusher {
     }
 
     fn retry_at(&self, now_ms: i64) -> i64 {
-        now_ms.saturating_add(RETRY_MAX_MS.min(self.options.compare_every_ms))
+        now_ms.saturating_add(Backoff::ROLLUPS.max_ms.min(self.options.compare_every_ms))
     }
 
     pub(super) fn take_compared(&mut self, compared: Compared, now_ms: i64) {
@@ -132,7 +129,7 @@ impl Flusher {
             shard.is_in_round = false;
             if std::mem::take(&mut shard.has_round_skipped) {
                 shard.incomplete_rounds += 1;
-                let pause_ms = unreadable_pause_ms(shard.incomplete_rounds);
+                let pause_ms = Backoff::UNREADABLE.pause_ms(shard.incomplete_rounds);
                 shard.compare_ms =
                     now_ms.saturating_add(pause_ms.min(self.options.compare_every_ms));
                 continue;
@@ -142,7 +139,7 @@ impl Flusher {
             shard.compare_ms = now_ms.saturating_add(if shard.makes_sure {
                 self.options.compare_every_ms
             } else {
-                RETRY_MS
+                Backoff::ROLLUPS.first_ms
             });
             if shard.makes_sure {
                 shard.compared_ms = shard.round_ms;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::{Changes, FAILING_HOURS_MAX, MetricHour, Options, Wanted};
-use crate::backoff::unreadable_pause_ms;
+use crate::backoff::Backoff;
 
 /// Maximum number of keys that are tracked per waiting hour. Beyond it, all keys of the hour are
 /// written.
@@ -43,7 +43,7 @@ impl Waiting {
         let before = self.postponed.as_ref().map(|before| (before.failures + 1, before.since_ms));
         let (failures, since_ms) = before.unwrap_or((1, now_ms));
         self.postponed = Some(Postponed { failures, since_ms, why });
-        self.since_ms = now_ms.saturating_add(unreadable_pause_ms(failures));
+        self.since_ms = now_ms.saturating_add(Backoff::UNREADABLE.pause_ms(failures));
         // Comparisons wait for hours that are written at once.
         self.at_once = false;
     }

@@ -401,7 +401,7 @@ fn a_shard_that_does_not_answer_is_read_again_after_a_pause() {
     assert!(matches!(write[..], [Effect::Write(_)]));
     let left_out = LeftOut { shards: [SHARD].into(), ..LeftOut::default() };
     assert_eq!(flusher.step(Input::Written(Ok(left_out)), 0), []);
-    assert_eq!(flusher.step(Input::Tick, RETRY_MS), write);
+    assert_eq!(flusher.step(Input::Tick, Backoff::ROLLUPS.first_ms), write);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 //! that have expired in the shards.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
@@ -12,8 +11,6 @@ use crate::events::EVENTS;
 
 /// Maximum number of people in one statement. Each takes 74 bytes, and ClickHouse accepts 256 KiB.
 const PEOPLE_AT_ONCE: usize = 2_000;
-/// Timeout for one statement, which reads the ids of all of a tenant's events.
-const ERASE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// A request to delete the events of some people. It is stored as JSON until it has been carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +28,19 @@ impl Erasure {
     pub fn new(ids: &[String], until_ms: i64) -> Self {
         // The empty id stands for NULL in the statement.
         let ids = ids.iter().filter(|id| !id.is_empty());
-        Self { people: ids.map(|id| SipHasher24::new().hash(id.as_bytes())).collect(), until_ms }
+        let mut people = Vec::from_iter(ids.map(|id| SipHasher24::new().hash(id.as_bytes())));
+        people.sort_unstable();
+        Self { people, until_ms }
+    }
+
+    /// A number that requests for the same people have in common.
+    pub fn fingerprint(&self) -> u64 {
+        self.people.iter().fold(0, |sum, person| sum.wrapping_add(*person))
+    }
+
+    /// Whether this is a repetition of `other`, which is then no longer needed.
+    pub fn repeats(&self, other: &Self) -> bool {
+        self.people == other.people && self.until_ms >= other.until_ms
     }
 }
 
@@ -48,53 +57,25 @@ impl Server {
                 *until_ms = erasure.until_ms.max(*until_ms);
             }
         }
-        let server = Self { timeout: ERASE_TIMEOUT, ..self.clone() };
         for people in Vec::from_iter(people).chunks(PEOPLE_AT_ONCE) {
-            server.erase_people(tenant, people).await?;
+            self.delete_where(&format!("{} AND {}", of_tenant(tenant), of_people(people))).await?;
         }
         Ok(())
     }
 
-    /// Whether this user can see the table of events.
+    /// Whether this user can see any events of a tenant. The table may be missing.
     ///
     /// # Errors
     /// Errors of ClickHouse.
-    pub async fn has_event_table(&self) -> Result<bool, Failure> {
+    pub async fn has_events_of(&self, tenant: &str) -> Result<bool, Failure> {
         let database = &self.place.database;
-        self.has_any(&format!("system.tables WHERE database = '{database}' AND name = '{EVENTS}'"))
-            .await
+        let table = format!("system.tables WHERE database = '{database}' AND name = '{EVENTS}'");
+        Ok(self.has_any(&table).await? && self.has_events_where(&of_tenant(tenant)).await?)
     }
+}
 
-    async fn erase_people(&self, tenant: &str, people: &[(u64, i64)]) -> Result<(), Failure> {
-        let database = &self.place.database;
-        let of_tenant = format!("{database}.{EVENTS} WHERE tenant = '{}'", quoted(tenant));
-        let rows = format!("{of_tenant} AND {}", of_people(people));
-        // Looking is cheaper than deleting, but a replica may lack rows that another one has.
-        let looked_for = if self.place.cluster.is_some() { &of_tenant } else { &rows };
-        if !self.has_any(looked_for).await? {
-            return Ok(());
-        }
-        // ClickHouse goes on deleting after a timeout, so retries would pile up. A user who may not
-        // see its mutations has to take that risk.
-        let unfinished = format!(
-            "system.mutations WHERE database = '{database}' AND table = '{EVENTS}' AND NOT is_done \
-             AND command LIKE '%sipHash64%'"
-        );
-        if self.has_any(&unfinished).await != Ok(true) {
-            self.run(&format!("DELETE FROM {rows}")).await?;
-            // ClickHouse can be configured to answer before it has deleted anything.
-            if !self.has_any(&rows).await? {
-                return Ok(());
-            }
-        }
-        let text = "ClickHouse has not finished a deletion; see system.mutations".to_owned();
-        Err(Failure { passes: true, code: None, text })
-    }
-
-    /// Whether there are any `rows`, given as a table and a `WHERE` clause.
-    async fn has_any(&self, rows: &str) -> Result<bool, Failure> {
-        Ok(!self.ask::<(u8,)>(&format!("SELECT 1 FROM {rows} LIMIT 1")).await?.is_empty())
-    }
+fn of_tenant(tenant: &str) -> String {
+    format!("tenant = '{}'", quoted(tenant))
 }
 
 /// Returns the SQL condition for the events of people, each given by a hash and a time limit.

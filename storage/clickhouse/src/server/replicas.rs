@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use futures::future::join_all;
 
 use super::check::Hosts;
 use super::{Failure, Server, Target};
@@ -40,6 +41,30 @@ impl Replicas {
     pub fn of(&self, shard: usize) -> &Server {
         let replicas = &self.shards[shard.min(self.shards.len() - 1)];
         &replicas[self.turn.load(Ordering::Relaxed) % replicas.len()]
+    }
+
+    /// Does the same on one replica of every shard, side by side. If a replica does not answer, the
+    /// next one is tried.
+    ///
+    /// # Errors
+    /// The first error, once the other shards have finished.
+    pub async fn on_each_shard<T, F>(&self, work: impl Fn(Server) -> F) -> Result<Vec<T>, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let (work, turn) = (&work, self.turn.load(Ordering::Relaxed));
+        let on_shard = |shard: usize| async move {
+            let replicas = &self.shards[shard];
+            let attempt = |nth: usize| work(replicas[(turn + nth) % replicas.len()].clone());
+            for nth in 0..replicas.len() - 1 {
+                match attempt(nth).await {
+                    Err(failure) if failure.passes => {}
+                    other => return other,
+                }
+            }
+            attempt(replicas.len() - 1).await
+        };
+        join_all((0..self.shards()).map(on_shard)).await.into_iter().collect()
     }
 
     /// Switches to the next replica of each shard, after one did not answer.

@@ -10,11 +10,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-/// What happens to a request that inserts rows.
+/// What happens to a request that inserts or deletes rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Harm {
     /// The request is executed, but the answer is lost.
     LoseAnswer,
+    /// The request is executed, but answered with this error.
+    FailAfterwards(&'static str),
     /// The connection breaks in the middle of the request.
     Cut,
     /// The proxy answers with an error, and the server gets nothing.
@@ -44,6 +46,7 @@ const REFUSAL: &[u8] =
 const INSERT: &[u8] = b"INSERT+INTO";
 /// Appears in the body of every other statement that writes.
 const STATEMENT: &[u8] = b"INSERT INTO";
+const DELETE: &[u8] = b"DELETE FROM";
 /// End of the HTTP header. Rows may follow later.
 const HEAD_END: &[u8] = b"\r\n\r\n";
 /// End of a chunked body.
@@ -52,6 +55,7 @@ const CHUNKS_END: &[u8] = b"0\r\n\r\n";
 #[derive(Default)]
 struct State {
     harms: watch::Sender<VecDeque<Harm>>,
+    deletions: watch::Sender<Option<Harm>>,
     inserts: watch::Sender<u64>,
     kept: watch::Sender<Kept>,
 }
@@ -119,6 +123,11 @@ impl FaultProxy {
     /// Queues faults for the next inserts, one for each insert.
     pub fn harm(&self, harms: &[Harm]) {
         self.state.harms.send_modify(|left| left.extend(harms));
+    }
+
+    /// Sets the fault for all deletions from now on.
+    pub fn harm_deletions(&self, harm: Harm) {
+        self.state.deletions.send_replace(Some(harm));
     }
 
     /// Returns the number of queued faults that have not been injected yet.
@@ -198,6 +207,8 @@ async fn pass_on(
                 }
                 if is_insert {
                     harm = state.next();
+                } else if has(request, DELETE) {
+                    harm = *state.deletions.borrow();
                 }
                 let is_head = is_insert
                     && request.windows(HEAD_END.len()).position(|part| part == HEAD_END)
@@ -207,7 +218,7 @@ async fn pass_on(
                     Some(Harm::Cut)
                         if !is_head => return server.write_all(&request[..request.len() / 2]).await,
                     Some(Harm::Slow(time)) => tokio::time::sleep(time).await,
-                    Some(Harm::LoseAnswer | Harm::Cut) | None => {}
+                    Some(Harm::LoseAnswer | Harm::FailAfterwards(_) | Harm::Cut) | None => {}
                 }
                 server.write_all(request).await?;
             }
@@ -215,6 +226,10 @@ async fn pass_on(
                 let answer = &answered[..read?];
                 if answer.is_empty() || harm == Some(Harm::LoseAnswer) {
                     return Ok(());
+                }
+                if let Some(Harm::FailAfterwards(error)) = harm {
+                    let answer = format!("HTTP/1.1 500 Error\r\nconnection: close\r\n\r\n{error}");
+                    return client.write_all(answer.as_bytes()).await;
                 }
                 client.write_all(answer).await?;
                 harm = None;

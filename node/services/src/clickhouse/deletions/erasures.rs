@@ -4,9 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tallymesh_clickhouse::server::{Erasure, Failure};
+use tallymesh_clickhouse::server::{Erasure, Failure, Replicas};
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::documents::{DOCUMENTS_MAX, DocumentChange};
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -14,15 +13,12 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::Export;
+use crate::clickhouse::{Export, explain};
 
 /// The document kind under which erasures wait.
 const KIND: &str = "erasures";
 /// The leader of this shard carries them out. It does no harm if two nodes do.
 const IN_CHARGE: ShardId = ShardId(0);
-/// Pause between rounds. It doubles after each failure, up to the maximum.
-const PAUSE: Duration = Duration::from_secs(2);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Maximum size of all waiting erasures, about 200,000 people. Other documents need room too.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 /// Every node warns of an erasure this old, because the one in charge may hang or be an older build.
@@ -30,7 +26,7 @@ const OVERDUE_MS: i64 = HOUR_MS;
 
 impl Export {
     /// Records that ClickHouse must delete all events that these people have sent so far. `number`
-    /// is unique to the request.
+    /// is unique to the request. It replaces waiting requests for the same people.
     ///
     /// # Errors
     /// Too many erasures are waiting, or the metadata group has no majority.
@@ -40,25 +36,42 @@ impl Export {
         number: u128,
         ids: &[String],
     ) -> Result<(), Problem> {
-        let refused = |why: String| {
+        let refused = |code, why: &str| {
             let detail = format!(
                 "the events are being deleted here, but older ones stay in ClickHouse until you \
                  repeat this request: {why}"
             );
-            Problem::new(ErrorCode::ShardUnavailable, detail)
+            Problem::new(code, detail)
         };
         let documents = self.router.agreed().state().documents.clone();
         let bytes: usize = documents.everywhere(KIND).map(|(.., of)| of.newest.body.len()).sum();
         if bytes >= PENDING_BYTES_MAX
             || documents.of(tenant.as_str(), KIND).count() >= DOCUMENTS_MAX
         {
-            return Err(refused(
-                "too many requests wait for it; see `tallymesh health`".to_owned(),
-            ));
+            let why = "too many requests wait for it; see `tallymesh health`";
+            return Err(refused(ErrorCode::Overloaded, why));
         }
-        let body = serde_json::to_string(&Erasure::new(ids, self.clock.wall_ms()))
-            .map_err(|error| refused(error.to_string()))?;
-        self.set_erasure(tenant, &format!("{number:x}"), Some(body.into())).await.map_err(refused)
+        let now_ms = self.clock.wall_ms();
+        let erasure = Erasure::new(ids, now_ms);
+        let prefix = format!("{:x}-", erasure.fingerprint());
+        let repeated = Vec::from_iter(documents.of(tenant.as_str(), KIND).filter(|(name, of)| {
+            name.starts_with(&prefix)
+                && serde_json::from_str(&of.newest.body).is_ok_and(|old| erasure.repeats(&old))
+        }));
+        // Repeating a request does not make it any less overdue.
+        let since_ms = repeated.iter().map(|(_, of)| of.newest.at_ms).fold(now_ms, i64::min);
+        let body = serde_json::to_string(&erasure)
+            .map_err(|error| refused(ErrorCode::Internal, &error.to_string()))?;
+        self.set_erasure(tenant, &format!("{prefix}{number:x}"), Some(body.into()), since_ms)
+            .await
+            .map_err(|why| refused(ErrorCode::ShardUnavailable, &why))?;
+        for (name, _) in repeated {
+            // One that stays only takes room.
+            if self.set_erasure(tenant, name, None, now_ms).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Adds or removes the document of an erasure, and waits until this node has applied that.
@@ -67,6 +80,7 @@ impl Export {
         tenant: &Tenant,
         name: &str,
         body: Option<Arc<str>>,
+        at_ms: i64,
     ) -> Result<(), String> {
         let is_added = body.is_some();
         let change = DocumentChange {
@@ -76,7 +90,7 @@ impl Export {
             from: if is_added { 0 } else { 1 },
             body,
             by: None,
-            at_ms: self.clock.wall_ms(),
+            at_ms,
         };
         self.router.decide(MetaCommand::Document(change)).await?;
         self.router
@@ -88,7 +102,7 @@ impl Export {
     }
 
     /// Number of erasures that wait, in the whole cluster.
-    pub(super) fn pending_erasures(&self) -> usize {
+    pub(in crate::clickhouse) fn pending_erasures(&self) -> usize {
         self.router.agreed().state().documents.everywhere(KIND).count()
     }
 
@@ -98,33 +112,16 @@ impl Export {
         let oldest_ms =
             agreed.state().documents.everywhere(KIND).map(|(.., of)| of.newest.at_ms).min()?;
         let waited_ms = self.clock.wall_ms() - oldest_ms;
-        let why = match &*self.erasure_failure.lock() {
-            Some(failure) if failure.passes => format!("(retrying): {failure}"),
-            Some(failure) => format!("(needs a manual fix): {failure}"),
+        let why = match &*self.deletions.erasure_failure.lock() {
+            Some(failure) => explain(failure),
             None if waited_ms < OVERDUE_MS => return None,
             None => format!("after {} h: see the leader of shard {IN_CHARGE}", waited_ms / HOUR_MS),
         };
         Some(format!("forgotten people may still be in ClickHouse {why}"))
     }
 
-    /// Carries out erasures until it is cancelled.
-    pub(super) async fn keep_erasing(&self) {
-        let mut pause = PAUSE;
-        loop {
-            tokio::time::sleep(pause).await;
-            let Err(failure) = self.erase_pending().await else {
-                (pause, *self.erasure_failure.lock()) = (PAUSE, None);
-                continue;
-            };
-            self.forget_after(&failure).await;
-            pause = PAUSE_MAX.min(2 * pause);
-            if self.erasure_failure.lock().replace(failure.clone()).is_none() {
-                tracing::warn!(error = %failure, "cannot delete forgotten people from ClickHouse");
-            }
-        }
-    }
-
-    async fn erase_pending(&self) -> Result<(), Failure> {
+    /// Carries out the erasures that wait. A tenant that fails does not hold up the others.
+    pub(super) async fn erase_pending(&self) -> Result<(), Failure> {
         if self.pending_erasures() == 0 || !self.led().contains(&IN_CHARGE) {
             return Ok(());
         }
@@ -138,20 +135,35 @@ impl Export {
                 erasures.push(erasure);
             }
         }
-        let replicas = self.prepare().await?;
+        let (replicas, mut result) = (self.own_replicas().await?, Ok(()));
         for (tenant, (names, erasures)) in by_tenant {
-            for place in 0..replicas.shards() {
-                let server = replicas.of(place);
-                // The table is optional for those who export only rollups.
-                if self.exports_events || server.has_event_table().await? {
-                    server.erase(tenant.as_str(), &erasures).await?;
-                }
+            if let Err(failure) = self.erase(&replicas, tenant.as_str(), &erasures).await {
+                result = Err(failure);
+                continue;
             }
             for name in names {
                 let undecided = |text| Failure { passes: true, code: None, text };
-                self.set_erasure(tenant, name, None).await.map_err(undecided)?;
+                self.set_erasure(tenant, name, None, self.clock.wall_ms())
+                    .await
+                    .map_err(undecided)?;
             }
         }
-        Ok(())
+        result
+    }
+
+    async fn erase(
+        &self,
+        replicas: &Replicas,
+        tenant: &str,
+        erasures: &[Erasure],
+    ) -> Result<(), Failure> {
+        let on_each = replicas.on_each_shard(|server| async move {
+            // Those who export only rollups need neither the table nor the right to delete.
+            if self.exports_events || server.has_events_of(tenant).await? {
+                server.erase(tenant, erasures).await?;
+            }
+            Ok(())
+        });
+        on_each.await.map(drop)
     }
 }
