@@ -27,19 +27,33 @@ const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// Number of bytes that are compressed and sent at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Settings for every request. With ClickHouse's defaults it may answer before rows are written,
-/// drop rows that are written again after a deletion, or refuse late events of many months. A
-/// server can also be configured to make columns nullable, to answer from a cache, or to refuse
-/// queries that read a whole table.
-const SETTINGS: [(&str, &str); 8] = [
+/// Settings for every request. They override ClickHouse's defaults and the user's profile.
+const SETTINGS: &[(&str, &str)] = &[
+    // An insert is written before it is answered, even if it repeats one or spans many months.
     ("async_insert", "0"),
-    ("data_type_default_nullable", "0"),
-    ("force_index_by_date", "0"),
-    ("force_primary_key", "0"),
     ("insert_deduplicate", "0"),
     ("max_partitions_per_insert_block", "0"),
-    ("output_format_json_quote_64bit_integers", "0"),
+    // An answer is complete and current, or an error. Rows that it missed would never be deleted.
+    ("apply_deleted_mask", "1"),
+    ("distinct_overflow_mode", "throw"),
+    ("group_by_overflow_mode", "throw"),
+    ("limit", "0"),
+    ("read_overflow_mode", "throw"),
+    ("read_overflow_mode_leaf", "throw"),
+    ("result_overflow_mode", "throw"),
+    ("set_overflow_mode", "throw"),
+    ("skip_unavailable_shards", "0"),
+    ("sort_overflow_mode", "throw"),
+    ("timeout_overflow_mode", "throw"),
     ("use_query_cache", "0"),
+    // A query may read a whole table.
+    ("force_index_by_date", "0"),
+    ("force_primary_key", "0"),
+    // Columns and answers have the types that we expect.
+    ("aggregate_functions_null_for_empty", "0"),
+    ("data_type_default_nullable", "0"),
+    ("output_format_json_quote_64bit_floats", "0"),
+    ("output_format_json_quote_64bit_integers", "0"),
 ];
 
 /// Error codes that are temporary: too busy, timed out, not reachable, read-only, too many parts,

@@ -23,21 +23,31 @@ pub struct TestServer {
 
 /// A user who may read and insert in `analytics`, but not create tables or delete rows.
 pub const WRITER: &str = "node";
-/// An administrator, and [`WRITER`].
-const USERS: &str = "<clickhouse><profiles><default/></profiles><quotas><default/></quotas><users>
+/// A user with all rights and a profile of its own.
+pub const ADMIN: &str = "admin";
+const USERS: &str = "<clickhouse>
+  <profiles><default/><admin>{profile}</admin></profiles><quotas><default/></quotas><users>
   <default><password/><networks><ip>::/0</ip></networks></default>
+  <admin><password/><networks><ip>::/0</ip></networks><profile>admin</profile></admin>
   <node><password/><networks><ip>::/0</ip></networks><grants><query>GRANT SELECT, INSERT ON \
                      analytics.*</query></grants></node>
 </users></clickhouse>";
 
 impl TestServer {
     /// Like [`Self::start`], with the user [`WRITER`].
+    pub async fn start_with_writer(dir: &Path) -> Self {
+        Self::start_with_profile(dir, &[]).await
+    }
+
+    /// Like [`Self::start_with_writer`], with these settings in the profile of [`ADMIN`].
     ///
     /// # Panics
     /// The directory cannot be written to.
-    pub async fn start_with_writer(dir: &Path) -> Self {
+    pub async fn start_with_profile(dir: &Path, settings: &[(&str, &str)]) -> Self {
         let users = dir.join("users.xml");
-        std::fs::write(&users, USERS).expect("written");
+        let profile = settings.iter().map(|(name, value)| format!("<{name}>{value}</{name}>"));
+        std::fs::write(&users, USERS.replace("{profile}", &String::from_iter(profile)))
+            .expect("written");
         let config =
             format!("<clickhouse><users_config>{}</users_config></clickhouse>", users.display());
         std::fs::write(dir.join("config.xml"), config).expect("written");

@@ -1,6 +1,7 @@
 //! Tests with a real ClickHouse server.
 
 mod deletions;
+mod profiles;
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -338,15 +339,18 @@ async fn a_database_belongs_to_one_cluster_and_rows_go_to_a_replica_that_answers
         );
     }
 
-    // Nobody listens at the first address.
-    let hosts = [vec!["127.0.0.9", "127.0.0.1"], vec!["127.0.0.1"]]
+    // Nobody listens at 127.0.0.9.
+    let hosts = [vec!["127.0.0.9", "127.0.0.1"], vec!["127.0.0.1", "127.0.0.9"]]
         .map(|hosts| hosts.into_iter().map(str::to_owned).collect::<Vec<String>>());
     let replicas = Replicas::new(&clickhouse.target("analytics"), &hosts.to_vec());
     let rows = Rows(Vec::new()).with(&key("page_view", &[None; 3]), 0, DAY, 1, &events(0, 10)).0;
     replicas.insert(0, "rollups_1h", Bytes::from(rows)).await.expect("the second has it");
     let (events,): (u64,) =
         one(&server, "SELECT sum(events) FROM analytics.rollups_1h FINAL").await;
-    assert_eq!((events, replicas.shards()), (10, 2));
+    assert_eq!(events, 10);
+    for shard in 0..2 {
+        replicas.of(shard).run("SELECT 1").await.expect("each stays with a replica that answers");
+    }
 }
 
 /// Quantiles must be within 1 % of the true ones for all values. ClickHouse's own sketch is not

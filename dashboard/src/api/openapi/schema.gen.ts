@@ -3578,6 +3578,11 @@ export interface components {
         Deletions: {
             /** @description The deletions, newest first. */
             data: components["schemas"]["Deletion"][];
+            /**
+             * @description Number of requests to forget people that ClickHouse has yet to carry out. Null if this node
+             *     does not export to ClickHouse.
+             */
+            pending_in_clickhouse: number | null;
         };
         /**
          * @description State of a deletion. `planned` is the result of a dry run.

@@ -153,6 +153,10 @@ enum DeletionState {
 struct List {
     /// The deletions, newest first.
     data: Vec<Deletion>,
+    /// Number of requests to forget people that ClickHouse has yet to carry out. Null if this node
+    /// does not export to ClickHouse.
+    #[schema(required)]
+    pending_in_clickhouse: Option<usize>,
 }
 
 fn by_day(all: &ByDay) -> Vec<DeletedOfDay> {
@@ -407,7 +411,10 @@ async fn delete(
 async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
     let mut orders = order::all(app.router.agreed().state(), &caller.tenant);
     orders.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
-    Json(List { data: orders.iter().filter_map(|order| Deletion::of(order, &app)).collect() })
+    let data = orders.iter().filter_map(|order| Deletion::of(order, &app)).collect();
+    let pending_in_clickhouse =
+        app.clickhouse.as_ref().map(|export| export.pending_erasures_of(&caller.tenant));
+    Json(List { data, pending_in_clickhouse })
 }
 
 /// Forget a person

@@ -17,13 +17,31 @@ use tallymesh_storage::disk::Disk;
 use super::{Export, explain};
 use saved::SavedDeletions;
 
+const LOG_IS_FULL: &str =
+    ". So many are waiting that further deletions are remembered for only three days";
+
 /// The state of this node's deletions.
 pub(super) struct Deletions {
     log: Mutex<DeletionLog>,
     saved: SavedDeletions,
-    /// Why the last attempt to delete events failed, and the last one to delete people.
-    event_failure: Mutex<Option<Failure>>,
-    erasure_failure: Mutex<Option<Failure>>,
+    /// Lets erasures and deletions by number take turns. One often leaves the other nothing to do.
+    turn: tokio::sync::Mutex<()>,
+    erasing: Task,
+    deleting: Task,
+    rechecking: Task,
+}
+
+/// Work that is repeated for ever. Each task has its own backoff.
+#[derive(Default)]
+struct Task {
+    /// Why the last attempt failed.
+    failure: Mutex<Option<Failure>>,
+}
+
+impl Task {
+    fn failure(&self) -> Option<Failure> {
+        self.failure.lock().clone()
+    }
 }
 
 impl Deletions {
@@ -32,8 +50,10 @@ impl Deletions {
         Self {
             log: Mutex::new(DeletionLog::resume(pending)),
             saved,
-            event_failure: Mutex::default(),
-            erasure_failure: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            erasing: Task::default(),
+            deleting: Task::default(),
+            rechecking: Task::default(),
         }
     }
 }
@@ -47,28 +67,58 @@ impl Export {
 
     /// What ClickHouse should have deleted and has not, for `/health`.
     pub(super) fn deletion_warnings(&self) -> Vec<String> {
-        let failure = self.deletions.event_failure.lock().clone();
+        let failure = self.deletions.deleting.failure().or(self.deletions.rechecking.failure());
         let events = failure.map(|failure| {
-            format!("deleted events may still be in ClickHouse {}", explain(&failure))
+            let full = if self.deletion_log().is_full() { LOG_IS_FULL } else { "" };
+            format!("deleted events may still be in ClickHouse {}{full}", explain(&failure))
         });
         self.erasure_warning().into_iter().chain(events).collect()
     }
 
     /// Carries out deletions until it is cancelled.
     pub(super) async fn keep_deleting(&self) {
+        let Deletions { erasing, deleting, rechecking, .. } = &self.deletions;
+        tokio::join!(
+            self.keep_saving(),
+            self.repeat(erasing, "delete forgotten people", || self.erase_pending()),
+            self.repeat(deleting, "delete events", || self.delete_next_batch()),
+            self.repeat(rechecking, "look for deleted events", || self.recheck()),
+        );
+    }
+
+    /// Saves what is pending, however long ClickHouse takes. A full disk holds up nothing else.
+    async fn keep_saving(&self) {
         let mut failures = 0;
         loop {
             tokio::time::sleep(Backoff::DELETIONS.pause(failures)).await;
-            // People come first, which often leaves nothing to delete by number.
-            let erased = self.erase_pending().await;
-            record(&self.deletions.erasure_failure, &erased, "forgotten people");
-            let deleted = self.delete_pending().await.and(self.recheck().await);
-            record(&self.deletions.event_failure, &deleted, "events");
-            match erased.and(deleted) {
+            let pending = self.deletion_log().pending().clone();
+            match self.deletions.saved.save(&pending).await {
                 Ok(()) => failures = 0,
-                Err(failure) => {
+                Err(error) => {
+                    tracing::warn!(%error, "cannot save the deletions for ClickHouse");
                     failures += 1;
-                    self.forget_after(&failure).await;
+                }
+            }
+        }
+    }
+
+    async fn repeat<F>(&self, task: &Task, what: &str, attempt: impl Fn() -> F)
+    where
+        F: Future<Output = Result<(), Failure>>,
+    {
+        let mut failures = 0;
+        loop {
+            tokio::time::sleep(Backoff::DELETIONS.pause(failures)).await;
+            let result = attempt().await;
+            *task.failure.lock() = result.clone().err();
+            match result {
+                Ok(()) => failures = 0,
+                Err(error) => {
+                    if failures == 0 {
+                        tracing::warn!(%error, "cannot {what} in ClickHouse");
+                    }
+                    failures += 1;
+                    self.forget_after(&error).await;
                 }
             }
         }
@@ -90,24 +140,24 @@ impl Export {
         EventSet { epoch, ..events }
     }
 
-    async fn delete_pending(&self) -> Result<(), Failure> {
-        let pending = self.deletion_log().pending().clone();
-        self.deletions.saved.save(&pending).await;
-        if pending.is_empty() {
+    async fn delete_next_batch(&self) -> Result<(), Failure> {
+        let _turn = self.deletions.turn.lock().await;
+        let batch = self.deletion_log().next_batch();
+        if batch.is_empty() {
             return Ok(());
         }
         match self.own_replicas().await {
             Ok(replicas) => {
-                let events = &self.as_exported(pending.clone());
+                let events = &self.as_exported(batch.clone());
                 replicas
                     .on_each_shard(|one| async move { one.delete_events(events).await })
                     .await?;
             }
             // The next leader has deleted them.
-            Err(_) if self.led().is_empty() && !self.has_events(pending.clone()).await? => {}
+            Err(_) if self.led().is_empty() && !self.has_events(batch.clone()).await? => {}
             Err(failure) => return Err(failure),
         }
-        self.deletion_log().deleted(&pending, self.now_ms());
+        self.deletion_log().deleted(&batch, self.now_ms());
         Ok(())
     }
 
@@ -130,13 +180,5 @@ impl Export {
         }
         self.deletion_log().rechecked(recheck, are_back, self.now_ms());
         Ok(())
-    }
-}
-
-/// Keeps the result of an attempt, and logs the first failure of a series.
-fn record(last: &Mutex<Option<Failure>>, result: &Result<(), Failure>, what: &str) {
-    let before = std::mem::replace(&mut *last.lock(), result.clone().err());
-    if let (None, Err(error)) = (before, result) {
-        tracing::warn!(%error, what, "cannot delete from ClickHouse");
     }
 }

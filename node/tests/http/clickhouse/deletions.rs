@@ -3,6 +3,7 @@
 use tallymesh_clickhouse::test_server::WRITER;
 use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
 
 use super::history::{EVENTS, until_number, until_warning, with_events};
@@ -15,6 +16,20 @@ const PENDING_EVENTS: &str = "tallymesh_clickhouse_pending_deleted_events";
 
 async fn delete_purchases(node: &TestNode) {
     node.take_back("/v1/events/delete", json!({"event": "buy", "from": "2026-01-01"})).await;
+}
+
+async fn pending_erasures(node: &TestNode) -> Option<u64> {
+    node.get("/v1/events/deletions").await.body["pending_in_clickhouse"].as_u64()
+}
+
+async fn until_saved(node: &TestNode, is_saved: bool) {
+    let file = Path::new(&node.config.node.data_dir).join("clickhouse-deletions.json");
+    in_time("the file of pending deletions", async {
+        while file.exists() != is_saved {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,6 +57,7 @@ async fn a_person_is_forgotten_in_clickhouse_after_their_events_have_expired_her
     clock.advance(1_000);
     assert!(node.post_ndjson(events(102, 103)).await.is_ok());
     assert_eq!(node.metric("tallymesh_clickhouse_pending_erasures").await, 1.0);
+    assert_eq!(pending_erasures(&node).await, Some(1));
     node.restart_with(|_| {}).await;
     until_warning(&node, &["cannot export rollups", "forgotten people may still be"]).await;
     node.stop().await;
@@ -54,6 +70,7 @@ async fn a_person_is_forgotten_in_clickhouse_after_their_events_have_expired_her
     node.config.clickhouse.events = false;
     node.restart_with(|config| config.clickhouse.user = "default".to_owned()).await;
     node.until("tallymesh_clickhouse_pending_erasures", |pending| pending == 0.0).await;
+    assert_eq!(pending_erasures(&node).await, Some(0));
     assert_eq!(server.ask(of_u5).await, Ok(vec![(102,)]));
     assert_eq!(server.ask(EVENTS).await, Ok(vec![(101,)]));
 }
@@ -132,11 +149,13 @@ async fn a_deletion_outlasts_an_outage_and_a_restart_without_help_from_the_shard
     node.restart_with(|_| {}).await;
     delete_purchases(&node).await;
     until_warning(&node, &["deleted events may still be in ClickHouse (retrying)"]).await;
+    until_saved(&node, true).await;
     node.stop().await;
     clickhouse.restart().await;
     // Without the export of events, nobody asks the shard what it has deleted.
     node.restart_with(|config| config.clickhouse.events = false).await;
     until_number(&server, EVENTS, 80).await;
+    until_saved(&node, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,4 +181,35 @@ async fn a_copy_of_a_cluster_deletes_nothing_until_it_takes_over() {
     until_number(&server, EVENTS, 109).await;
     delete_purchases(&node).await;
     until_number(&server, EVENTS, 88).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn while_an_erasure_hangs_deletions_are_saved_and_requests_are_limited() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let mut node = TestNode::start_with(crowded).await;
+    assert_eq!(pending_erasures(&node).await, None);
+    node.restart_with(with_events(clickhouse.url())).await;
+    assert!(node.post_ndjson(events(0, 100)).await.is_ok());
+    until_number(&server, EVENTS, 100).await;
+    let old = "INSERT INTO analytics.events (tenant, user_id, shard) VALUES ('default', 'ada', 99)";
+    for sql in [old, "SYSTEM STOP MERGES analytics.events"] {
+        server.run(sql).await.expect("it is run");
+    }
+    node.take_back("/v1/events/forget", json!({"users": ["ada"]})).await;
+    until_number(&server, MUTATIONS, 1).await;
+    delete_purchases(&node).await;
+    until_saved(&node, true).await;
+
+    let export = node.node().app().clickhouse.as_ref().expect("it is configured");
+    // These take a little more than the 4 MiB that may wait.
+    for request in 0..21 {
+        let people = Vec::from_iter((0..10_000).map(|n| format!("{request}-{n}")));
+        export.queue_erasure(&Tenant::default(), request, &people).await.expect("there is room");
+    }
+    let refused = node.post_json("/v1/events/forget", &json!({"users": ["u1"]})).await;
+    assert_eq!((refused.status, pending_erasures(&node).await), (429, Some(22)), "{refused:?}");
+    // The two events of u1 are deleted all the same.
+    node.until(PENDING_EVENTS, |pending| pending == 22.0).await;
 }

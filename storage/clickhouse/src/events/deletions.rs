@@ -14,6 +14,12 @@ use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
 /// Minimum intervals between the checks after a deletion. Each may be longer by half, so that
 /// deletions share their checks.
 const RECHECK_AFTER_MS: [i64; 5] = [MINUTE_MS, 10 * MINUTE_MS, HOUR_MS, 8 * HOUR_MS, 36 * HOUR_MS];
+/// Maximum number of ranges that are deleted in one go, which takes a few statements. A failure
+/// repeats no more than that.
+const BATCH_RANGES_MAX: usize = 100_000;
+/// The log takes no more deletions while this many ranges are pending, 64 MiB. They stay in the
+/// shards' lists meanwhile.
+const PENDING_RANGES_MAX: usize = 4 << 20;
 
 /// Events of several shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +40,10 @@ impl EventSet {
 
     pub fn count(&self) -> u64 {
         self.by_shard.values().map(Numbers::count).sum()
+    }
+
+    fn ranges(&self) -> usize {
+        self.by_shard.values().map(|numbers| numbers.stretches().len()).sum()
     }
 
     fn add(&mut self, other: &Self) {
@@ -63,40 +73,62 @@ pub struct Recheck {
 pub struct DeletionLog {
     /// What each shard listed as deleted the last time.
     seen: BTreeMap<ShardId, Arc<Numbers>>,
-    pending: EventSet,
+    pending: Arc<EventSet>,
     rechecks: BTreeMap<Recheck, EventSet>,
 }
 
 impl DeletionLog {
     /// Continues with what was pending before a restart.
-    pub fn resume(pending: EventSet) -> Self {
+    pub fn resume(pending: Arc<EventSet>) -> Self {
         Self { pending, ..Self::default() }
     }
 
     /// Forgets everything from earlier epochs.
     pub fn enter_epoch(&mut self, epoch: u32) {
         if epoch > self.pending.epoch {
-            *self = Self::resume(EventSet::empty(epoch));
+            *self = Self::resume(EventSet::empty(epoch).into());
         }
     }
 
     /// Notes a shard's list of deleted events. Only those that are new in it become pending.
     pub fn observe(&mut self, shard: ShardId, deleted: &Arc<Numbers>) {
+        if self.is_full() {
+            return;
+        }
         let before = self.seen.insert(shard, deleted.clone()).unwrap_or_default();
         if before != *deleted {
-            self.pending.by_shard.entry(shard).or_default().join(&deleted.without(&before));
+            let pending = Arc::make_mut(&mut self.pending).by_shard.entry(shard).or_default();
+            pending.join(&deleted.without(&before));
         }
     }
 
     /// The events that ClickHouse has yet to delete.
-    pub fn pending(&self) -> &EventSet {
+    pub fn pending(&self) -> &Arc<EventSet> {
         &self.pending
+    }
+
+    /// Whether further deletions have to wait in the shards.
+    pub fn is_full(&self) -> bool {
+        self.pending.ranges() >= PENDING_RANGES_MAX
+    }
+
+    /// The pending events to delete next.
+    pub fn next_batch(&self) -> EventSet {
+        let (mut batch, mut room) = (EventSet::empty(self.pending.epoch), BATCH_RANGES_MAX);
+        for (shard, numbers) in &self.pending.by_shard {
+            let steps = Vec::from_iter(numbers.steps().take(room));
+            if !steps.is_empty() {
+                room -= steps.len();
+                batch.by_shard.insert(*shard, Numbers::from_steps(&steps));
+            }
+        }
+        batch
     }
 
     /// Records that ClickHouse has deleted these events.
     pub fn deleted(&mut self, events: &EventSet, now_ms: i64) {
         if events.epoch == self.pending.epoch {
-            self.pending.remove(events);
+            Arc::make_mut(&mut self.pending).remove(events);
             self.schedule(events, 0, now_ms);
         }
     }
@@ -111,7 +143,7 @@ impl DeletionLog {
     pub fn rechecked(&mut self, recheck: Recheck, are_back: bool, now_ms: i64) {
         let Some(events) = self.rechecks.remove(&recheck) else { return };
         if are_back {
-            self.pending.add(&events);
+            Arc::make_mut(&mut self.pending).add(&events);
         } else {
             self.schedule(&events, recheck.stage + 1, now_ms);
         }
@@ -134,7 +166,7 @@ mod tests {
     /// Lets the shard list these events as deleted, and returns what is pending then.
     fn observe(log: &mut DeletionLog, numbers: impl IntoIterator<Item = u64>) -> EventSet {
         log.observe(SHARD, &Arc::new(Numbers::of(Vec::from_iter(numbers))));
-        log.pending().clone()
+        log.next_batch()
     }
 
     #[test]
@@ -145,6 +177,19 @@ mod tests {
         log.deleted(&under_way, 0);
         observe(&mut log, [1, 2, 3, 9]);
         assert_eq!(observe(&mut log, []).by_shard[&SHARD], Numbers::of(vec![3, 9]));
+    }
+
+    #[test]
+    fn a_full_log_takes_what_it_had_put_off_once_a_batch_is_deleted() {
+        let mut log = DeletionLog::default();
+        for (shard, ranges) in [(0, 10), (1, PENDING_RANGES_MAX - 10)] {
+            log.observe(ShardId(shard), &Arc::new(Numbers::from_steps(&vec![(1, 1); ranges])));
+        }
+        let batch = observe(&mut log, [7]);
+        assert_eq!((batch.ranges(), log.pending.ranges()), (BATCH_RANGES_MAX, PENDING_RANGES_MAX));
+        log.deleted(&batch, 0);
+        observe(&mut log, [7]);
+        assert_eq!(log.pending.ranges(), PENDING_RANGES_MAX - BATCH_RANGES_MAX + 1);
     }
 
     #[test]

@@ -12,9 +12,39 @@ use super::{Failure, Server, Target};
 
 /// The servers of each shard.
 pub struct Replicas {
-    shards: Vec<Vec<Server>>,
-    /// Counter that selects the replica in use. It is incremented when a replica does not answer.
+    shards: Vec<Shard>,
+}
+
+struct Shard {
+    replicas: Vec<Server>,
+    /// Selects the replica in use, modulo their number.
     turn: AtomicUsize,
+}
+
+impl Shard {
+    fn new(replicas: Vec<Server>) -> Self {
+        Self { replicas, turn: AtomicUsize::new(0) }
+    }
+
+    fn at(&self, turn: usize) -> &Server {
+        &self.replicas[turn % self.replicas.len()]
+    }
+
+    /// Tries each replica until one answers, and stays with that one.
+    async fn on_any<T, F>(&self, work: &impl Fn(Server) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let first = self.turn.load(Ordering::Relaxed);
+        let last = first + self.replicas.len() - 1;
+        for turn in first..last {
+            match work(self.at(turn).clone()).await {
+                Err(failure) if failure.passes => self.turn.store(turn + 1, Ordering::Relaxed),
+                other => return other,
+            }
+        }
+        work(self.at(last).clone()).await
+    }
 }
 
 impl Replicas {
@@ -29,18 +59,18 @@ impl Replicas {
             [] | [_] => vec![vec![Server::new(target)]],
             several => several.iter().map(|hosts| hosts.iter().map(at).collect()).collect(),
         };
-        Self { shards, turn: AtomicUsize::new(0) }
+        Self { shards: shards.into_iter().map(Shard::new).collect() }
     }
 
-    pub fn shards(&self) -> usize {
-        self.shards.len()
+    fn shard(&self, shard: usize) -> &Shard {
+        &self.shards[shard.min(self.shards.len() - 1)]
     }
 
     /// Returns the server in use for a shard. Data that is stored only once for all shards is on
     /// the first shard.
     pub fn of(&self, shard: usize) -> &Server {
-        let replicas = &self.shards[shard.min(self.shards.len() - 1)];
-        &replicas[self.turn.load(Ordering::Relaxed) % replicas.len()]
+        let shard = self.shard(shard);
+        shard.at(shard.turn.load(Ordering::Relaxed))
     }
 
     /// Does the same on one replica of every shard, side by side. If a replica does not answer, the
@@ -52,24 +82,15 @@ impl Replicas {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        let (work, turn) = (&work, self.turn.load(Ordering::Relaxed));
-        let on_shard = |shard: usize| async move {
-            let replicas = &self.shards[shard];
-            let attempt = |nth: usize| work(replicas[(turn + nth) % replicas.len()].clone());
-            for nth in 0..replicas.len() - 1 {
-                match attempt(nth).await {
-                    Err(failure) if failure.passes => {}
-                    other => return other,
-                }
-            }
-            attempt(replicas.len() - 1).await
-        };
-        join_all((0..self.shards()).map(on_shard)).await.into_iter().collect()
+        let all = Vec::from_iter(self.shards.iter().map(|shard| shard.on_any(&work)));
+        join_all(all).await.into_iter().collect()
     }
 
     /// Switches to the next replica of each shard, after one did not answer.
     pub fn ask_others(&self) {
-        self.turn.fetch_add(1, Ordering::Relaxed);
+        for shard in &self.shards {
+            shard.turn.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Checks that the ClickHouse cluster has this shard. A single server accepts the rows of every
@@ -93,13 +114,8 @@ impl Replicas {
     /// The error of the last replica.
     pub async fn insert(&self, shard: usize, table: &str, rows: Bytes) -> Result<(), Failure> {
         self.check(shard)?;
-        for _ in 1..self.shards[shard.min(self.shards.len() - 1)].len() {
-            match self.of(shard).insert(table, rows.clone()).await {
-                Err(failure) if failure.passes => self.ask_others(),
-                other => return other,
-            }
-        }
-        self.of(shard).insert(table, rows).await
+        let rows = &rows;
+        self.shard(shard).on_any(&|one| async move { one.insert(table, rows.clone()).await }).await
     }
 }
 

@@ -45,9 +45,7 @@ impl Export {
         };
         let documents = self.router.agreed().state().documents.clone();
         let bytes: usize = documents.everywhere(KIND).map(|(.., of)| of.newest.body.len()).sum();
-        if bytes >= PENDING_BYTES_MAX
-            || documents.of(tenant.as_str(), KIND).count() >= DOCUMENTS_MAX
-        {
+        if bytes >= PENDING_BYTES_MAX || self.pending_erasures_of(tenant) >= DOCUMENTS_MAX {
             let why = "too many requests wait for it; see `tallymesh health`";
             return Err(refused(ErrorCode::Overloaded, why));
         }
@@ -106,13 +104,18 @@ impl Export {
         self.router.agreed().state().documents.everywhere(KIND).count()
     }
 
+    /// Number of a tenant's erasures that wait.
+    pub fn pending_erasures_of(&self, tenant: &Tenant) -> usize {
+        self.router.agreed().state().documents.of(tenant.as_str(), KIND).count()
+    }
+
     /// Why erasures are not carried out, for `/health`.
     pub(super) fn erasure_warning(&self) -> Option<String> {
         let agreed = self.router.agreed();
         let oldest_ms =
             agreed.state().documents.everywhere(KIND).map(|(.., of)| of.newest.at_ms).min()?;
         let waited_ms = self.clock.wall_ms() - oldest_ms;
-        let why = match &*self.deletions.erasure_failure.lock() {
+        let why = match &self.deletions.erasing.failure() {
             Some(failure) => explain(failure),
             None if waited_ms < OVERDUE_MS => return None,
             None => format!("after {} h: see the leader of shard {IN_CHARGE}", waited_ms / HOUR_MS),
@@ -122,6 +125,7 @@ impl Export {
 
     /// Carries out the erasures that wait. A tenant that fails does not hold up the others.
     pub(super) async fn erase_pending(&self) -> Result<(), Failure> {
+        let _turn = self.deletions.turn.lock().await;
         if self.pending_erasures() == 0 || !self.led().contains(&IN_CHARGE) {
             return Ok(());
         }

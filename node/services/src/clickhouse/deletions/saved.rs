@@ -20,17 +20,17 @@ struct Contents {
     /// Covers the events and the id of the cluster. With a wrong digit, or in another cluster, the
     /// file would delete other events.
     checksum: u64,
-    events: EventSet,
+    events: Arc<EventSet>,
 }
 
 pub(super) struct SavedDeletions {
     file: Arc<File>,
-    on_disk: Mutex<EventSet>,
+    on_disk: Mutex<Arc<EventSet>>,
 }
 
 impl SavedDeletions {
     /// Also returns the saved deletions. A file that cannot be read is logged and ignored.
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> (Self, EventSet) {
+    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> (Self, Arc<EventSet>) {
         let file = File { disk, path: data_dir.join(NAME), cluster_id: cluster_id.to_owned() };
         let pending = file.read().unwrap_or_else(|error| {
             tracing::error!(
@@ -38,25 +38,21 @@ impl SavedDeletions {
                 %error,
                 "cannot read pending deletions; those older than three days may stay in ClickHouse"
             );
-            EventSet::default()
+            Arc::default()
         });
         (Self { file: Arc::new(file), on_disk: Mutex::new(pending.clone()) }, pending)
     }
 
-    /// Saves the deletions if they have changed. A failure is only logged, because a full disk must
-    /// not keep them from being carried out.
-    pub async fn save(&self, pending: &EventSet) {
+    /// Saves the deletions if they have changed.
+    pub async fn save(&self, pending: &Arc<EventSet>) -> io::Result<()> {
         let is_saved =
-            |saved: &EventSet| saved == pending || (saved.is_empty() && pending.is_empty());
-        if is_saved(&self.on_disk.lock()) {
-            return;
+            |saved: &Arc<EventSet>| saved == pending || (saved.is_empty() && pending.is_empty());
+        if !is_saved(&self.on_disk.lock()) {
+            let (file, events) = (self.file.clone(), pending.clone());
+            tokio::task::spawn_blocking(move || file.write(events)).await??;
         }
-        let (file, events) = (self.file.clone(), pending.clone());
-        let written = tokio::task::spawn_blocking(move || file.write(events)).await;
-        match written.map_err(io::Error::other).flatten() {
-            Ok(()) => self.on_disk.lock().clone_from(pending),
-            Err(error) => tracing::warn!(%error, "cannot save the deletions for ClickHouse"),
-        }
+        *self.on_disk.lock() = pending.clone();
+        Ok(())
     }
 }
 
@@ -71,9 +67,9 @@ impl File {
         Ok(text_hash(&serde_json::to_vec(&(&self.cluster_id, events))?))
     }
 
-    fn read(&self) -> io::Result<EventSet> {
+    fn read(&self) -> io::Result<Arc<EventSet>> {
         if !self.disk.exists(&self.path) {
-            return Ok(EventSet::default());
+            return Ok(Arc::default());
         }
         let Contents { format_version, checksum, events } =
             serde_json::from_slice(&self.disk.read(&self.path)?)?;
@@ -86,7 +82,7 @@ impl File {
         Ok(events)
     }
 
-    fn write(&self, events: EventSet) -> io::Result<()> {
+    fn write(&self, events: Arc<EventSet>) -> io::Result<()> {
         if events.is_empty() {
             return if self.disk.exists(&self.path) {
                 self.disk.remove(&self.path)
@@ -113,18 +109,19 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (data_dir, path) = (dir.path().join("data"), dir.path().join("data").join(NAME));
         let open = |cluster_id| SavedDeletions::open(Arc::new(RealDisk), &data_dir, cluster_id);
-        let events = EventSet { epoch: 2, by_shard: [(ShardId(1), Numbers::of(vec![7]))].into() };
+        let by_shard = [(ShardId(1), Numbers::of(vec![7]))].into();
+        let events = Arc::new(EventSet { epoch: 2, by_shard });
         let saved = open("ours").0;
         // The first write fails, and the next call repeats it.
-        saved.save(&events).await;
+        assert!(saved.save(&events).await.is_err());
         std::fs::create_dir(&data_dir).expect("creates");
-        saved.save(&events).await;
-        assert_eq!((open("ours").1, open("theirs").1), (events, EventSet::default()));
+        saved.save(&events).await.expect("saves");
+        assert_eq!((open("ours").1, open("theirs").1), (events, Arc::default()));
 
         let json = std::fs::read_to_string(&path).expect("reads");
         std::fs::write(&path, json.replace("[7,8]", "[3,8]")).expect("writes");
         assert!(open("ours").1.is_empty());
-        saved.save(&EventSet::default()).await;
+        saved.save(&Arc::default()).await.expect("removes");
         assert!(!path.exists());
     }
 }
