@@ -33,6 +33,18 @@ const STATED_ERROR: f64 = 0.02;
 const QUANTILE_ERROR: f64 = 0.0101;
 const DAY_MS: i64 = 86_400_000;
 
+/// The same columns, from rollups and from raw events.
+const OF_ROLLUPS: &str = "metric, source, device_type, country_code, sum(events), sum(count),
+    uniqCombined64Merge(13)(users), uniqCombined64Merge(13)(sessions),
+    if(sum(value_count) > 0 AS has_values, sum(value_sum), NULL),
+    if(has_values, min(value_min), NULL), if(has_values, max(value_max), NULL),
+    if(has_values, quantilesDDMerge(0.01, 0.5, 0.9, 0.95, 0.99)(value)[2], NULL)
+    FROM analytics.{table} FINAL WHERE kind = 'event'";
+const OF_EVENTS: &str = "event, source, device_type, country_code, count(), sum(weight),
+    uniqExact(user_id), uniqExact(session_id), sum(value * weight), min(value), max(value)
+    FROM analytics.{table} FINAL";
+const VALUES: [&str; 8] = ["events", "count", "users", "sessions", "sum", "min", "max", "rank90"];
+
 /// A server on loopback, which is stopped when this is dropped.
 #[derive(Debug)]
 pub struct ClickHouse {
@@ -65,15 +77,16 @@ impl ClickHouse {
 
     /// Returns the settings for nodes that export to this server. They write often, so that more
     /// can go wrong.
-    pub fn settings(&self) -> [String; 3] {
+    pub fn settings(&self) -> [String; 4] {
         [
             format!("clickhouse.url=http://{}", self.address),
+            "clickhouse.events=true".to_owned(),
             "clickhouse.open_every=2s".to_owned(),
             "clickhouse.compare_every=1m".to_owned(),
         ]
     }
 
-    fn kill(&self) {
+    pub fn kill(&self) {
         if let Some(mut child) = self.child.lock().take() {
             let _ = child.kill();
             let _ = child.wait();
@@ -81,7 +94,10 @@ impl ClickHouse {
     }
 
     /// Starts the server if necessary, and waits until it responds.
-    async fn up(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// It does not start.
+    pub async fn up(&self) -> Result<()> {
         if self.child.lock().is_none() {
             // The last query keeps the process running.
             let script = "SYSTEM START LISTEN HTTP; SELECT sleepEachRow(1) FROM \
@@ -112,7 +128,10 @@ impl ClickHouse {
     }
 
     /// Runs a query and returns its rows, each as a JSON array.
-    async fn ask(&self, sql: &str) -> Result<Vec<Value>> {
+    ///
+    /// # Errors
+    /// Errors of ClickHouse.
+    pub async fn ask(&self, sql: &str) -> Result<Vec<Value>> {
         let url = format!(
             "http://{}/?default_format=JSONCompactEachRow&output_format_json_quote_64bit_integers=0",
             self.address
@@ -149,9 +168,11 @@ impl ClickHouse {
             ])
         });
         let (began, mut compared) = (Instant::now(), 0);
-        for table in ["rollups_1h", "rollups_1d"] {
+        for (table, select) in
+            [("rollups_1h", OF_ROLLUPS), ("rollups_1d", OF_ROLLUPS), ("events", OF_EVENTS)]
+        {
             compared += loop {
-                match self.compare(table, &want).await {
+                match self.compare(&select.replace("{table}", table), &want).await {
                     Ok(values) => break values,
                     Err(error) if began.elapsed() > EQUAL_WITHIN => {
                         findings.add(format!(
@@ -167,27 +188,16 @@ impl ClickHouse {
         compared
     }
 
-    async fn compare(&self, table: &str, want: &Tallies) -> Result<usize> {
+    async fn compare(&self, select: &str, want: &Tallies) -> Result<usize> {
         const LABELS: [&str; 5] = ["time", "event", "source", "device_type", "country_code"];
         let sql = format!(
-            "SELECT formatDateTime(toStartOfDay(time), '%Y-%m-%dT00:00:00Z') AS day, metric, \
-             source, device_type, country_code, sum(events), sum(count), \
-             uniqCombined64Merge(13)(users), uniqCombined64Merge(13)(sessions), sum(value_count) \
-             > 0 AS has_values, if(has_values, sum(value_sum), NULL), if(has_values, \
-             min(value_min), NULL), if(has_values, max(value_max), NULL), if(has_values, \
-             quantilesDDMerge(0.01, 0.5, 0.9, 0.95, 0.99)(value)[2], NULL) FROM analytics.{table} \
-             FINAL WHERE kind = 'event' GROUP BY day, metric, source, device_type, country_code"
+            "SELECT formatDateTime(toStartOfDay(time), '%Y-%m-%dT00:00:00Z') AS day, {select} GROUP \
+             BY ALL"
         );
         let rows = self.ask(&sql).await?.into_iter().map(|row| {
-            let group: serde_json::Map<String, Value> = LABELS
-                .iter()
-                .enumerate()
-                .map(|(at, label)| ((*label).to_owned(), row[at].clone()))
-                .collect();
-            let values = json!({
-                "events": row[5], "count": row[6], "users": row[7], "sessions": row[8],
-                "sum": row[10], "min": row[11], "max": row[12], "rank90": row[13],
-            });
+            let mut columns = row.as_array().into_iter().flatten().cloned();
+            let group = Value::from_iter(LABELS.into_iter().zip(&mut columns));
+            let values = Value::from_iter(VALUES.into_iter().zip(columns));
             json!({"time": row[0], "group": group, "values": values})
         });
         let errors =

@@ -11,7 +11,7 @@ use crate::test_cluster::light_campaign;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: make chaos"]
-async fn rollups_in_clickhouse_are_those_of_every_event_once() -> Result<()> {
+async fn rollups_and_events_in_clickhouse_have_every_event_once() -> Result<()> {
     let mut options = light_campaign(6)?;
     options.kinds = vec![Kind::KillLeader, Kind::Restart, Kind::Isolate];
     options.steps_max = Some(3);

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use tallymesh_chaos_tests::fleet::clickhouse::ClickHouse;
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
@@ -168,6 +169,57 @@ async fn what_is_taken_back_is_gone_whoever_is_lost_meanwhile_and_may_come_again
             sales(&fleet, node).await? == Some(sent.expected(imported, 5)),
             "what was counted stays"
         );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_reaches_clickhouse_after_its_shards_have_left_a_node() -> Result<()> {
+    const PENDING: &str = "tallymesh_clickhouse_pending_deleted_events";
+    let clickhouse = ClickHouse::start().await?;
+    let mut options = FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) };
+    (options.replication, options.settings) = ("2".to_owned(), clickhouse.settings().into());
+    let fleet = Fleet::start(options).await?;
+    let until_gauge = async |node: usize, name: &str, is_right: fn(f64) -> bool| {
+        let look = async || match fleet.http.figure(&fleet.nodes[node], name).await {
+            Ok(value) if is_right(value) => Ok(()),
+            other => Err(format!("node {node}: {other:?}")),
+        };
+        fleet.until(name, PATIENCE, look).await
+    };
+    let until_rows = async |regular: u64, imported: u64| {
+        let sql = "SELECT countIf(event_id LIKE 'e%'), countIf(event_id LIKE 'i%') \
+                   FROM analytics.events FINAL";
+        let look = async || match clickhouse.ask(sql).await {
+            Ok(rows) if rows == [json!([regular, imported])] => Ok(()),
+            other => Err(format!("{other:?}")),
+        };
+        fleet.until("the rows are right", PATIENCE, look).await
+    };
+    let sent = Sent { now_ms: wall_ms(), rounds: 0 };
+    sent.send(&fleet, 0, 0, None).await?;
+    sent.send(&fleet, 1, 0, Some(100)).await?;
+    until_rows(EVENTS, EVENTS).await?;
+
+    // Deletions hang from now on.
+    clickhouse.ask("SYSTEM STOP MERGES analytics.events").await?;
+    post(&fleet, 0, "/v1/events/delete", &json!({"import": IMPORT})).await?;
+    until_gauge(2, PENDING, |events| events > 0.0).await?;
+    post(&fleet, 0, "/v1/cluster/drain", &json!({"node": "n3"})).await?;
+    let is_empty = |node: &Value| node["name"] == "n3" && node["replicas"] == 0;
+    let is_drained = async || match fleet.cluster(2).await {
+        Ok(cluster) if cluster["nodes"].as_array().into_iter().flatten().any(is_empty) => Ok(()),
+        other => Err(format!("{other:?}")),
+    };
+    fleet.until("n3 has no shards", PATIENCE, is_drained).await?;
+    // The statement of n3 breaks off, and a node without shards may not send another one.
+    clickhouse.kill();
+    clickhouse.up().await?;
+
+    until_rows(EVENTS, 0).await?;
+    for node in 0..3 {
+        until_gauge(node, PENDING, |events| events == 0.0).await?;
+        until_gauge(node, "tallymesh_clickhouse_up", |up| up == 1.0).await?;
     }
     Ok(())
 }
