@@ -7,9 +7,10 @@ NODES ?= 1
 HTTP ?= 127.0.0.1:7070
 TARGET ?= events
 MINUTES ?= 5
+CLICKHOUSE ?= 25.8
 BIN_DIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help demo install quick sql test test-tools test-binaries fmt lint alert-rules unit api-fuzz kafka build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim planted
+.PHONY: help demo install quick sql test test-tools test-binaries fmt lint alert-rules unit api-fuzz kafka clickhouse-cluster build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim planted
 
 help: ## What there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 16
@@ -99,6 +100,11 @@ api-fuzz: ## Requests made from /openapi.json against a node: no fault, no undoc
 
 kafka: ## Producers that people have (kafkajs, librdkafka, kafka-python, kcat) against a node that is killed: make kafka CASE=kafkajs
 	@ops/kafka/run.sh $(CASE)
+
+clickhouse-cluster: export CHDB_DIR = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-clickhouse-$(CLICKHOUSE)
+clickhouse-cluster: test-binaries ## Export to a real ClickHouse cluster whose servers fail: make clickhouse-cluster CASE=replica_down CLICKHOUSE=24.8
+	@ops/setup.sh --clickhouse-cluster $(CLICKHOUSE)
+	python3 -B ops/clickhouse/test/run.py $(CARGO_TARGET_DIR)/debug/tallymesh $(CASE)
 
 oracle: ## Random nodes against a plain count: make oracle WORLDS=1000 (SEED=7 WORLDS=1 repeats one)
 	TALLYMESH_ORACLE_WORLDS=$(or $(WORLDS),200) $(if $(SEED),TALLYMESH_ORACLE_SEED=$(SEED)) \

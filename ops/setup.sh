@@ -11,6 +11,7 @@
 #   --duckdb      DuckDB and PyIceberg, to read our tables in the store
 #   --kafka       producers for `make kafka`
 #   --clickhouse  a ClickHouse for tests (180 MB; x86-64 only)
+#   --clickhouse-cluster VERSION  a whole ClickHouse server, 24.8 or 25.8, and ZooKeeper from Debian
 set -euo pipefail
 
 need_packages=()
@@ -26,6 +27,11 @@ fi
 [[ "${1:-}" != --s3 && "${1:-}" != --kafka && "${1:-}" != --duckdb ]] || python3 -c 'import ensurepip' 2>/dev/null || need_packages+=(python3-venv)
 [ "${1:-}" != --release ] || pkg-config --exists openssl 2>/dev/null || need_packages+=(pkg-config libssl-dev)
 [ "${1:-}" != --kafka ] || command -v kcat >/dev/null || need_packages+=(kcat)
+if [ "${1:-}" = --clickhouse-cluster ]; then
+  command -v java >/dev/null || need_packages+=(default-jre-headless)
+  [ -f /usr/share/java/zookeeper.jar ] || need_packages+=(libzookeeper-java)
+  python3 -c 'import pip' 2>/dev/null || need_packages+=(python3-pip)
+fi
 if [ "${1:-}" = --chaos ]; then
   command -v strace >/dev/null || need_packages+=(strace)
   command -v ip >/dev/null || need_packages+=(iproute2)
@@ -103,6 +109,18 @@ if [ "${1:-}" = --duckdb ] && [ "$(cat "$duckdb/ready" 2>/dev/null)" != "${reade
   python3 -m venv "$duckdb"
   "$duckdb/bin/pip" install --quiet "${readers[@]}"
   echo "${readers[*]}" >"$duckdb/ready"
+fi
+
+# Later wheels of chdb leave the server out.
+server="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-clickhouse-${2:-}"
+if [ "${1:-}" = --clickhouse-cluster ] && [ ! -d "$server/chdb" ]; then
+  case "${2:-}" in
+    24.8) wheel=3.0.1 ;;
+    25.8) wheel=3.7.2 ;;
+    *) echo "choose ClickHouse 24.8 or 25.8" >&2 && exit 1 ;;
+  esac
+  echo "getting ClickHouse $2 for tests"
+  python3 -m pip install --quiet --no-deps --target "$server" "chdb==$wheel"
 fi
 
 # ClickHouse's engine as a library, which is an ordinary package, and a program around it that does what `clickhouse local` does.

@@ -7,6 +7,7 @@ mod count;
 mod deletions;
 mod events;
 mod files;
+mod prepare;
 mod read;
 mod write;
 
@@ -17,16 +18,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tallymesh_clickhouse::compare::Stretch;
 use tallymesh_clickhouse::flush::{
     Changes, Effect, Flusher, Input, Known, MetricHour, Options, Status, Wanted,
 };
 use tallymesh_clickhouse::rows::version;
-use tallymesh_clickhouse::server::{Failure, Replicas, Server, Target};
-use tallymesh_cluster::meta::MetaCommand;
-use tallymesh_cluster::meta::clickhouse::{Spread, Spreads};
+use tallymesh_clickhouse::server::{Failure, Replicas, Target};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
+use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
 use tallymesh_supervision::Context;
@@ -44,9 +42,6 @@ const TICK: Duration = Duration::from_millis(500);
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for history files.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
-/// A shard that is added to ClickHouse is used from the start of a month that is at least this far
-/// away, so that every node knows of it by then.
-const SPREAD_AFTER_MS: i64 = 2 * DAY_MS;
 
 /// State of the export, for operators.
 pub struct Progress {
@@ -65,8 +60,6 @@ pub struct Progress {
 
 /// The export service of a node, shared as `Arc`.
 pub struct Export {
-    /// The configured server. If ClickHouse is a cluster, queries through it read all shards.
-    server: Server,
     target: Target,
     router: ShardRouter,
     history: Arc<History>,
@@ -76,6 +69,8 @@ pub struct Export {
     flusher: Mutex<Flusher>,
     /// Servers to insert into. Set once the schema exists.
     prepared: tokio::sync::Mutex<Option<Arc<Replicas>>>,
+    /// Why a server of ClickHouse lacks tables, while the export goes on without it.
+    schema_failure: Mutex<Option<Failure>>,
     /// Epochs that an operator added with `take-over`, as last read from ClickHouse.
     taken_over: AtomicU32,
     rows: Counter,
@@ -105,7 +100,6 @@ impl Export {
             compare_every_ms: config.compare_every.as_ms() as i64,
         };
         Ok(Some(Arc::new(Self {
-            server: Server::new(&target),
             clock: router.clock(),
             deletions: Deletions::open(disk, data_dir, router.cluster_id()),
             router,
@@ -117,6 +111,7 @@ impl Export {
             options,
             flusher: Mutex::new(Flusher::new(options)),
             prepared: tokio::sync::Mutex::default(),
+            schema_failure: Mutex::default(),
             taken_over: AtomicU32::new(0),
             rows: Counter::default(),
             bytes: Counter::default(),
@@ -162,6 +157,7 @@ impl Export {
             () = self.clone().send_rollups(context) => {}
             // Deletions are still due if the export of events has been turned off since.
             () = self.keep_deleting() => {}
+            () = self.keep_checking_schema() => {}
         }
     }
 
@@ -238,7 +234,9 @@ impl Export {
                     .collect();
                 Input::Saved(match self.prepare().await {
                     Ok(replicas) => {
-                        replicas.of(0).save_flushed(self.router.cluster_id(), &versions).await
+                        replicas
+                            .on_first(|one| one.save_flushed(self.router.cluster_id(), &versions))
+                            .await
                     }
                     Err(failure) => Err(failure),
                 })
@@ -264,80 +262,9 @@ impl Export {
         self.router.agreed().state().epoch.saturating_add(self.taken_over.load(Ordering::Relaxed))
     }
 
-    /// Checks the server and creates the schema. Does nothing once that has succeeded.
-    async fn prepare(&self) -> Result<Arc<Replicas>, Failure> {
-        let mut prepared = self.prepared.lock().await;
-        if let Some(replicas) = &*prepared {
-            return Ok(replicas.clone());
-        }
-        let hosts = self.server.check().await?;
-        let replicas = Arc::new(Replicas::new(&self.target, &hosts));
-        if let Some(refused) = replicas.of(0).migrate_to_write().await? {
-            tracing::warn!(
-                error = %refused,
-                "ClickHouse lacks views or columns of this version; an administrator can run \
-                 `tallymesh clickhouse migrate`"
-            );
-        }
-        replicas.of(0).claim(self.router.cluster_id()).await?;
-        if self.target.place.cluster.is_some() {
-            self.agree_on(hosts.len() as u16).await?;
-        }
-        *prepared = Some(replicas.clone());
-        Ok(replicas)
-    }
-
-    /// Reacts to a failure. If tables or shards may have changed, the schema is checked again;
-    /// otherwise, another replica is tried.
-    async fn forget_after(&self, failure: &Failure) {
-        let mut prepared = self.prepared.lock().await;
-        if failure.is_unprepared() {
-            *prepared = None;
-        } else if let Some(replicas) = &*prepared {
-            replicas.ask_others();
-        }
-    }
-
-    /// Makes the cluster agree on how rows are spread over the shards of ClickHouse.
-    async fn agree_on(&self, over: u16) -> Result<(), Failure> {
-        let known = self.spreads().over();
-        if known == Some(over) {
-            return Ok(());
-        }
-        let later =
-            || Some(Stretch::month(Grain::Day, self.clock.wall_ms() + SPREAD_AFTER_MS)?.to_ms);
-        let from_ms = known.and_then(|_| later()).unwrap_or(i64::MIN);
-        let command = MetaCommand::Spread { place: self.place(), spread: Spread { from_ms, over } };
-        let refused = |why| Failure {
-            passes: false,
-            code: None,
-            text: format!("the cluster could not agree on ClickHouse's shards: {why}"),
-        };
-        self.router.decide(command).await.map_err(refused)?;
-        if self.spreads().over() != Some(over) {
-            // Until this node knows the agreed distribution, all rows would go to ClickHouse's
-            // first shard.
-            return Err(Failure {
-                passes: true,
-                code: None,
-                text: "this node does not know yet how data is spread over ClickHouse's shards"
-                    .to_owned(),
-            });
-        }
-        Ok(())
-    }
-
-    fn place(&self) -> String {
-        let place = &self.target.place;
-        format!("{}/{}", place.cluster.as_deref().unwrap_or_default(), place.database)
-    }
-
-    fn spreads(&self) -> Spreads {
-        self.router.agreed().state().clickhouse.get(&self.place()).cloned().unwrap_or_default()
-    }
-
     async fn progress(&self, shards: Vec<ShardId>) -> Result<Vec<(ShardId, Known)>, Failure> {
-        let progress = self.prepare().await?.of(0).progress(self.router.cluster_id()).await?;
+        let progress =
+            self.prepare().await?.on_first(|one| one.progress(self.router.cluster_id())).await?;
         self.taken_over.store(progress.taken_over, Ordering::Relaxed);
         let (epoch, mut known) = (self.epoch(), Vec::with_capacity(shards.len()));
         let first = version(epoch, 0);
@@ -383,7 +310,11 @@ impl Export {
     /// Why ClickHouse is behind, for `/health`. Empty if it is not.
     pub fn warnings(&self) -> Vec<String> {
         let events = self.events_status.lock().warning.clone();
-        self.rollup_warning().into_iter().chain(events).chain(self.deletion_warnings()).collect()
+        [self.rollup_warning(), events, self.schema_warning()]
+            .into_iter()
+            .flatten()
+            .chain(self.deletion_warnings())
+            .collect()
     }
 
     fn rollup_warning(&self) -> Option<String> {
@@ -416,6 +347,7 @@ impl Export {
         let is_up = status.failure.is_none()
             && status.unreadable.is_none()
             && events.warning.is_none()
+            && self.schema_warning().is_none()
             && self.deletion_warnings().is_empty();
         out.single(
             "tallymesh_clickhouse_up",
@@ -433,7 +365,7 @@ impl Export {
             "tallymesh_clickhouse_pending_deleted_events",
             Gauge,
             "Deleted events that this node has yet to delete from ClickHouse.",
-            self.deletion_log().pending().count() as f64,
+            self.pending_deleted_events() as f64,
         );
         out.single(
             "tallymesh_clickhouse_pending_erasures",

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use tallymesh_cli::CliError;
 use tallymesh_cli::output::print_text;
 use tallymesh_clickhouse::schema::MIGRATIONS;
-use tallymesh_clickhouse::server::{Failure, Server};
+use tallymesh_clickhouse::server::{Failure, Replicas, Server, Step};
 
 use crate::config::{ClickHouse, Config, Sources};
 
@@ -62,12 +62,14 @@ struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// The settings, and the server if one is configured.
-    fn load(self) -> Result<(ClickHouse, Option<Server>), CliError> {
+    /// The settings, and the servers if any are configured.
+    async fn connect(self) -> Result<(ClickHouse, Option<Replicas>), CliError> {
         let sources = Sources { file: self.config, sets: self.set, ..Sources::from_environment() };
         let config = Config::load(&sources).map_err(|e| CliError::Usage(e.to_string()))?.clickhouse;
         let target = config.target().map_err(|e| CliError::Usage(e.to_string()))?;
-        Ok((config, target.as_ref().map(Server::new)))
+        let Some(target) = target else { return Ok((config, None)) };
+        let hosts = Server::new(&target).check().await.map_err(failed)?;
+        Ok((config, Some(Replicas::new(&target, &hosts))))
     }
 }
 
@@ -75,8 +77,8 @@ fn failed(failure: Failure) -> CliError {
     CliError::Failed(failure.to_string())
 }
 
-fn needed(server: Option<Server>) -> Result<Server, CliError> {
-    server.ok_or_else(|| {
+fn needed(replicas: Option<Replicas>) -> Result<Replicas, CliError> {
+    replicas.ok_or_else(|| {
         CliError::Usage(
             "no ClickHouse is configured: --set clickhouse.url=http://HOST:8123".to_owned(),
         )
@@ -91,35 +93,30 @@ pub async fn run(args: ClickHouseArgs) -> Result<(), CliError> {
 }
 
 async fn migrate(args: MigrateArgs) -> Result<(), CliError> {
-    let (config, server) = args.source.load()?;
+    let (config, replicas) = args.source.connect().await?;
     if args.dry_run {
-        let pending = match &server {
-            Some(server) => server.pending().await.map_err(failed)?,
-            None => MIGRATIONS.to_vec(),
+        let pending = match &replicas {
+            Some(replicas) => replicas.on_first(Server::pending).await.map_err(failed)?,
+            None => Vec::from(
+                MIGRATIONS.map(|of| Step { name: of.file, statements: of.script(&config.place()) }),
+            ),
         };
-        let statements = pending.iter().map(|migration| {
-            format!(
-                "-- {}\n{};\n\n",
-                migration.file,
-                migration.statements(&config.place()).join(";\n\n")
-            )
-        });
-        return print_text(&statements.collect::<String>());
+        let text =
+            |step: &Step| format!("-- {}\n{};\n\n", step.name, step.statements.join(";\n\n"));
+        return print_text(&String::from_iter(pending.iter().map(text)));
     }
-    let server = needed(server)?;
-    server.check().await.map_err(failed)?;
-    let done = server.migrate().await.map_err(failed)?;
-    let files: Vec<&str> = done.iter().map(|migration| migration.file).collect();
-    print_text(&if files.is_empty() {
+    let done = needed(replicas)?.on_first(Server::migrate).await.map_err(failed)?;
+    let names: Vec<&str> = done.iter().map(|step| step.name).collect();
+    print_text(&if names.is_empty() {
         "nothing to do\n".to_owned()
     } else {
-        format!("applied {}\n", files.join(", "))
+        format!("applied {}\n", names.join(", "))
     })
 }
 
 async fn take_over(source: SourceArgs) -> Result<(), CliError> {
-    let (config, server) = source.load()?;
-    match needed(server)?.take_over().await.map_err(failed)? {
+    let (config, replicas) = source.connect().await?;
+    match needed(replicas)?.on_first(Server::take_over).await.map_err(failed)? {
         Some(cluster) => print_text(&format!(
             "The counts of cluster {cluster} replace those in {}: its nodes begin within a \
              minute\n",

@@ -8,9 +8,9 @@ use crate::events::EVENTS;
 /// The database name that is used in the SQL files.
 const NAMED: &str = "analytics";
 const ENGINE: &str = "ENGINE = ReplacingMergeTree(";
+const REPLICATED_ENGINE: &str = "ENGINE = ReplicatedReplacingMergeTree(";
 /// `{uuid}`, `{shard}` and `{replica}` are macros of ClickHouse.
-const REPLICATED_ENGINE: &str =
-    "ENGINE = ReplicatedReplacingMergeTree('/clickhouse/tables/{uuid}/{shard}', '{replica}', ";
+const KEEPER_ARGUMENTS: &str = "'/clickhouse/tables/{uuid}/{shard}', '{replica}', ";
 /// Suffix of the table that reads all shards of a cluster.
 const ALL_SHARDS: &str = "_all";
 
@@ -84,6 +84,17 @@ impl Place {
     pub(crate) fn on_cluster(&self) -> String {
         self.cluster.as_ref().map(|cluster| format!(" ON CLUSTER '{cluster}'")).unwrap_or_default()
     }
+
+    /// Adapts a statement for a cluster to a database with the engine `Replicated`, which chooses
+    /// servers and paths itself.
+    pub(crate) fn in_replicated_database(&self, statement: &str) -> String {
+        statement.replace(&self.on_cluster(), "").replace(KEEPER_ARGUMENTS, "")
+    }
+}
+
+/// Whether a name can stand for a cluster between quotes. Kubernetes operators like hyphens.
+pub fn is_cluster_name(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
 }
 
 /// Whether a name needs no quotes in SQL.
@@ -114,6 +125,15 @@ impl Migration {
         }
     }
 
+    /// The statements, and one more that records the migration as done.
+    pub fn script(&self, place: &Place) -> Vec<String> {
+        let done = format!(
+            "INSERT INTO {}.tallymesh_schema (number, time) VALUES ({}, now())",
+            place.database, self.number
+        );
+        self.statements(place).into_iter().chain([done]).collect()
+    }
+
     /// Names of the tables and views that this migration creates or changes.
     pub fn makes(&self, place: &Place) -> Vec<String> {
         let within = format!("{}.", place.database);
@@ -137,7 +157,8 @@ fn on_cluster(statement: &str, database: &str, cluster: &str) -> Vec<String> {
         .take_while(|word| !["AS", "ADD"].contains(&word.trim()) && !word.starts_with('('))
         .collect::<String>();
     let (name, rest) = (head.trim_end(), &statement[head.len()..]);
-    let rest = WRITTEN.iter().fold(rest.replace(ENGINE, REPLICATED_ENGINE), |rest, table| {
+    let rest = rest.replace(ENGINE, &[REPLICATED_ENGINE, KEEPER_ARGUMENTS].concat());
+    let rest = WRITTEN.iter().fold(rest, |rest, table| {
         rest.replace(
             &format!("FROM {database}.{table} "),
             &format!("FROM {database}.{table}{ALL_SHARDS} "),
@@ -242,6 +263,7 @@ mod tests {
     #[test]
     fn names_that_need_quoting_are_refused() {
         assert!(["analytics", "_a1"].into_iter().all(is_plain_name));
+        assert_eq!(["2-shards", "", "a'b"].map(is_cluster_name), [true, false, false]);
         assert!(
             ["", "1a", "a-b", "a.b", "a`; DROP", "ä"].into_iter().all(|name| !is_plain_name(name))
         );

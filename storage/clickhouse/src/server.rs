@@ -3,6 +3,8 @@
 mod check;
 mod delete;
 mod erase;
+mod layout;
+mod migrate;
 mod owner;
 mod replicas;
 
@@ -14,9 +16,10 @@ use serde::de::DeserializeOwned;
 
 use crate::events::{EVENT_COLUMNS, EVENTS};
 use crate::rows::COLUMNS;
-use crate::schema::{MIGRATIONS, Migration, Place};
+use crate::schema::Place;
 pub use check::{Hosts, OLDEST_VERSION};
 pub use erase::Erasure;
+pub use migrate::Step;
 pub use owner::{Checkpoints, Progress};
 pub use replicas::Replicas;
 
@@ -46,6 +49,8 @@ const SETTINGS: &[(&str, &str)] = &[
     ("sort_overflow_mode", "throw"),
     ("timeout_overflow_mode", "throw"),
     ("use_query_cache", "0"),
+    // Up to 25.8, an error in the middle of an answer cannot be told from damaged data.
+    ("wait_end_of_query", "1"),
     // A query may read a whole table.
     ("force_index_by_date", "0"),
     ("force_primary_key", "0"),
@@ -66,8 +71,10 @@ const TOO_MUCH: [u32; 6] = [158, 159, 160, 241, TOO_MANY_BYTES, 396];
 
 /// Error codes for a missing table or database.
 const NOT_THERE: [u32; 2] = [60, 81];
-/// Error code for `DROP VIEW` on an object that is not a view.
-const NO_VIEW: u32 = 80;
+/// Error code for a replica that Keeper already knows, usually from before it lost its disk.
+const REPLICA_EXISTS: u32 = 253;
+/// Error code for an unknown user or a wrong password.
+const NO_LOGIN: u32 = 516;
 /// Error codes for missing permissions.
 const NO_RIGHT: [u32; 2] = [164, 497];
 
@@ -89,11 +96,20 @@ impl Failure {
 
     /// Whether the schema should be checked, and missing parts created.
     pub fn is_unprepared(&self) -> bool {
-        !self.passes || self.code.is_some_and(|code| NOT_THERE.contains(&code))
+        !self.passes || self.is_not_there()
+    }
+
+    fn is_not_there(&self) -> bool {
+        self.code.is_some_and(|code| NOT_THERE.contains(&code))
+    }
+
+    /// Whether another replica may succeed.
+    fn may_be_local(&self) -> bool {
+        self.passes || matches!(self.code, Some(REPLICA_EXISTS | NO_LOGIN))
     }
 
     /// Whether the user lacks the required rights.
-    fn lacks_right(&self) -> bool {
+    pub fn lacks_right(&self) -> bool {
         self.code.is_some_and(|code| NO_RIGHT.contains(&code))
     }
 
@@ -249,88 +265,6 @@ impl Server {
             Ok(insert.end().await?)
         })
         .await
-    }
-
-    /// Returns the migrations that were never run on this server, or whose tables or views are
-    /// missing.
-    async fn lacking(&self) -> Result<Vec<Migration>, Failure> {
-        let done: Vec<(u32,)> = match self
-            .ask(&format!("SELECT number FROM {}.tallymesh_schema", self.place.database))
-            .await
-        {
-            Err(failure) if failure.code.is_some_and(|code| NOT_THERE.contains(&code)) => {
-                Vec::new()
-            }
-            done => done?,
-        };
-        let there: Vec<(String,)> = self
-            .ask(&format!(
-                "SELECT name FROM system.tables WHERE database = '{}'",
-                self.place.database
-            ))
-            .await?;
-        let is_there = |name: &String| there.iter().any(|(there,)| there == name);
-        let is_whole = |step: &Migration| {
-            done.contains(&(step.number,)) && step.makes(&self.place).iter().all(is_there)
-        };
-        Ok(MIGRATIONS.into_iter().filter(|step| !is_whole(step)).collect())
-    }
-
-    /// Returns the migrations that have to run: the first missing one and all after it, because
-    /// later ones may replace what it creates. Existing rows are not changed.
-    ///
-    /// # Errors
-    /// Errors from ClickHouse.
-    pub async fn pending(&self) -> Result<Vec<Migration>, Failure> {
-        let first = self.lacking().await?.first().map_or(u32::MAX, |step| step.number);
-        Ok(MIGRATIONS.into_iter().filter(|step| step.number >= first).collect())
-    }
-
-    /// Runs the pending steps before rows are written. If this user lacks the permission for steps
-    /// that rollups do not need, these steps are left to an administrator, and ClickHouse's error
-    /// is returned as `Ok(Some(_))`.
-    ///
-    /// # Errors
-    /// As [`Self::migrate`].
-    pub async fn migrate_to_write(&self) -> Result<Option<Failure>, Failure> {
-        let Err(refused) = self.migrate().await else { return Ok(None) };
-        if refused.lacks_right() && self.lacking().await?.iter().all(|step| step.is_optional) {
-            Ok(Some(refused))
-        } else {
-            Err(refused)
-        }
-    }
-
-    /// Runs the pending migrations and returns them.
-    ///
-    /// # Errors
-    /// Errors from ClickHouse, with the statement that failed.
-    pub async fn migrate(&self) -> Result<Vec<Migration>, Failure> {
-        let pending = self.pending().await?;
-        for migration in &pending {
-            let done = format!(
-                "INSERT INTO {}.tallymesh_schema (number, time) VALUES ({}, now())",
-                self.place.database, migration.number
-            );
-            for statement in migration.statements(&self.place).into_iter().chain([done]) {
-                match self.run(&statement).await {
-                    // One of the user's own tables has the name of one of our views. Leave it in
-                    // place.
-                    Err(failure)
-                        if failure.code == Some(NO_VIEW) && statement.starts_with("DROP VIEW ") => {
-                    }
-                    Err(failure) => {
-                        let first = statement.lines().next().unwrap_or_default();
-                        return Err(Failure {
-                            text: format!("{}: `{first}`: {}", migration.file, failure.text),
-                            ..failure
-                        });
-                    }
-                    Ok(()) => {}
-                }
-            }
-        }
-        Ok(pending)
     }
 }
 

@@ -137,7 +137,7 @@ async fn clickhouse_is_correct_after_late_events_leader_changes_and_a_kill() {
         "aggregate_functions_null_for_empty = 1",
         "final = 1",
         "readonly = 1",
-        "enable_analyzer = 0",
+        "allow_experimental_analyzer = 0",
     ] {
         for (view,) in &views {
             let same = format!(
@@ -226,13 +226,9 @@ async fn old_databases_are_migrated_and_views_are_optional() {
     );
 
     for step in &MIGRATIONS[..3] {
-        for statement in step.statements(&target.place) {
+        for statement in step.script(&target.place) {
             admin.run(&statement).await.expect("it is run");
         }
-        admin
-            .run(&format!("INSERT INTO analytics.tallymesh_schema VALUES ({}, now())", step.number))
-            .await
-            .expect("it is noted");
     }
     let states = "SELECT countIf(table LIKE 'breakdown%'), countIf(table LIKE 'states%') FROM \
                   system.columns WHERE database = 'analytics' AND type LIKE 'AggregateFunction%'";
@@ -348,9 +344,25 @@ async fn a_database_belongs_to_one_cluster_and_rows_go_to_a_replica_that_answers
     let (events,): (u64,) =
         one(&server, "SELECT sum(events) FROM analytics.rollups_1h FINAL").await;
     assert_eq!(events, 10);
-    for shard in 0..2 {
-        replicas.of(shard).run("SELECT 1").await.expect("each stays with a replica that answers");
-    }
+    let attempts = std::cell::Cell::new(0);
+    let on_each = replicas.on_each_shard(|one| {
+        attempts.update(|count| count + 1);
+        one.run("SELECT 1")
+    });
+    assert_eq!(
+        (on_each.await.is_ok(), attempts.get()),
+        (true, 2),
+        "each stays with one that answers"
+    );
+}
+
+#[tokio::test]
+async fn an_error_in_the_middle_of_an_answer_keeps_its_code() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let sql = "SELECT number + throwIf(number = 2500000) FROM numbers(3000000)";
+    let answer = Server::new(&clickhouse.target("analytics")).ask::<(u64,)>(sql).await;
+    assert_eq!(answer.expect_err("it throws").code, Some(395));
 }
 
 /// Quantiles must be within 1 % of the true ones for all values. ClickHouse's own sketch is not

@@ -1,7 +1,7 @@
 //! `[clickhouse]`: the export to ClickHouse.
 
 use serde::{Deserialize, Serialize};
-use tallymesh_clickhouse::schema::{Place, is_plain_name};
+use tallymesh_clickhouse::schema::{Place, is_cluster_name, is_plain_name};
 use tallymesh_clickhouse::server::Target;
 
 use crate::ConfigError;
@@ -121,11 +121,11 @@ impl ClickHouse {
                 format!("`{}` would need quotes; choose letters, digits and _", self.database),
             );
         }
-        if !self.cluster.is_empty() && !is_plain_name(&self.cluster) {
+        if !self.cluster.is_empty() && !is_cluster_name(&self.cluster) {
             return invalid(
                 "clickhouse.cluster",
                 format!(
-                    "`{}` would need quotes; choose a cluster named with letters, digits and _",
+                    "`{}` must be a name from system.clusters, of letters, digits, - and _",
                     self.cluster
                 ),
             );

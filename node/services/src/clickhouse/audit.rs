@@ -254,11 +254,17 @@ impl Export {
             if within.is_empty() {
                 continue;
             }
-            let sums =
-                compare::sums(&self.server, month, &shards, Grain::Day).await.map_err(refused)?;
+            let replicas = self.prepare().await.map_err(refused)?;
+            let sums = replicas
+                .on_first(|one| compare::sums(one, month, &shards, Grain::Day))
+                .await
+                .map_err(refused)?;
             let there = ClickHouseMonth {
                 sums,
-                held: contents::by_day(&self.server, month, &shards).await.map_err(refused)?,
+                held: replicas
+                    .on_first(|one| contents::by_day(one, month, &shards))
+                    .await
+                    .map_err(refused)?,
             };
             for (_, looked) in &mut *all {
                 if should_stop.load(Ordering::Relaxed) {
@@ -323,7 +329,11 @@ impl Export {
                 looked.theirs += of_day;
                 continue;
             }
-            let mut windows = contents::windows(&self.server, day, shard).await.map_err(refused)?;
+            let replicas = self.prepare().await.map_err(refused)?;
+            let mut windows = replicas
+                .on_first(|one| contents::windows(one, day, shard))
+                .await
+                .map_err(refused)?;
             windows.retain(|(start_ms, _), _| is_within(*start_ms));
             let (agreed, now_ms) = (self.router.agreed(), self.clock.wall_ms());
             for ((start_ms, metric), both) in

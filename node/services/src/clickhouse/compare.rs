@@ -47,9 +47,9 @@ fn unread(shard: ShardId) -> Failure {
 impl Export {
     /// Months for which ClickHouse or one of the shards has data.
     pub(super) async fn survey(&self, shards: Vec<ShardId>) -> Result<Vec<Month>, Failure> {
-        self.prepare().await?;
+        let replicas = self.prepare().await?;
         // If the database user may not list the files, every month is compared each time.
-        let files = compare::months(&self.server).await.unwrap_or_default();
+        let files = replicas.on_first(compare::months).await.unwrap_or_default();
         let mut months: BTreeMap<(Grain, i64), Stretch> = BTreeMap::new();
         for &grain in &self.grains {
             let mut all: BTreeSet<i64> = files
@@ -96,9 +96,10 @@ impl Export {
         stretch: Stretch,
         skipped: &mut BTreeMap<ShardId, String>,
     ) -> Result<(Vec<Differing>, Option<i64>), Failure> {
-        self.prepare().await?;
+        let replicas = self.prepare().await?;
         // ClickHouse is read first, so that events which arrive meanwhile are known as changes.
-        let theirs = compare::sums(&self.server, stretch, shards, Grain::Day).await?;
+        let theirs =
+            replicas.on_first(|one| compare::sums(one, stretch, shards, Grain::Day)).await?;
         let whole_from_ms = whole_from_ms(
             &self.router.agreed().retention_of_shards(),
             stretch.grain,
@@ -178,10 +179,11 @@ impl Export {
     ) -> Result<(), Failure> {
         let shards: Vec<ShardId> =
             odd.iter().filter(|odd| odd.has_rows).map(|odd| odd.names.shard).collect();
+        let replicas = self.prepare().await?;
         let theirs = if shards.is_empty() {
             BTreeMap::new()
         } else {
-            compare::sums(&self.server, day, &shards, Grain::Hour).await?
+            replicas.on_first(|one| compare::sums(one, day, &shards, Grain::Hour)).await?
         };
         let here = odd.iter().flat_map(|odd| odd.sums.keys().map(|(hour_ms, _)| *hour_ms));
         let hours: BTreeSet<i64> = theirs.keys().map(|(_, hour_ms)| *hour_ms).chain(here).collect();
@@ -207,7 +209,7 @@ impl Export {
             let by_metric = if known.is_empty() {
                 BTreeMap::new()
             } else {
-                compare::metrics(&self.server, hour, &known).await?
+                replicas.on_first(|one| compare::metrics(one, hour, &known)).await?
             };
             for DifferingShard { names, index, sums, .. } in odd {
                 let theirs = by_metric.get(&names.shard);
@@ -257,8 +259,10 @@ impl Export {
         if epoch == 0 || there.keys().any(|metric| self.is_past_own_time(metric, stretch)) {
             return Ok(());
         }
-        let old =
-            compare::written_before(&self.server, stretch, shard, None, version(epoch, 0)).await?;
+        let replicas = self.prepare().await?;
+        let old = replicas
+            .on_first(|one| compare::written_before(one, stretch, shard, None, version(epoch, 0)))
+            .await?;
         self.withdraw_missing(shard, stretch, old).await
     }
 
@@ -275,8 +279,10 @@ impl Export {
             return Ok(());
         }
         let newer = version(self.epoch(), index.saturating_add(1));
-        let old =
-            compare::written_before(&self.server, stretch, shard, Some(metric), newer).await?;
+        let replicas = self.prepare().await?;
+        let old = replicas
+            .on_first(|one| compare::written_before(one, stretch, shard, Some(metric), newer))
+            .await?;
         self.withdraw_missing(shard, stretch, old).await
     }
 
@@ -313,14 +319,10 @@ impl Export {
                 .map_err(|_| unread(shard))?;
         let gone: Vec<(i64, u64)> = old.difference(&ours).copied().collect();
         let place = self.spreads().place_of(shard.0, stretch.from_ms);
-        compare::withdraw(
-            self.prepare().await?.of(place),
-            stretch,
-            shard,
-            &gone,
-            version(epoch, index),
-        )
-        .await?;
+        let (replicas, version) = (self.prepare().await?, version(epoch, index));
+        replicas
+            .on_shard(place, |one| compare::withdraw(one, stretch, shard, &gone, version))
+            .await?;
         self.withdrawn.add(gone.len() as u64);
         Ok(())
     }

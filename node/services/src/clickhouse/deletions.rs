@@ -17,15 +17,12 @@ use tallymesh_storage::disk::Disk;
 use super::{Export, explain};
 use saved::SavedDeletions;
 
-const LOG_IS_FULL: &str =
-    ". So many are waiting that further deletions are remembered for only three days";
-
 /// The state of this node's deletions.
 pub(super) struct Deletions {
-    log: Mutex<DeletionLog>,
-    saved: SavedDeletions,
+    saved: Arc<SavedDeletions>,
     /// Lets erasures and deletions by number take turns. One often leaves the other nothing to do.
     turn: tokio::sync::Mutex<()>,
+    saving: Task,
     erasing: Task,
     deleting: Task,
     rechecking: Task,
@@ -46,11 +43,10 @@ impl Task {
 
 impl Deletions {
     pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> Self {
-        let (saved, pending) = SavedDeletions::open(disk, data_dir, cluster_id);
         Self {
-            log: Mutex::new(DeletionLog::resume(pending)),
-            saved,
+            saved: Arc::new(SavedDeletions::open(disk, data_dir, cluster_id)),
             turn: tokio::sync::Mutex::default(),
+            saving: Task::default(),
             erasing: Task::default(),
             deleting: Task::default(),
             rechecking: Task::default(),
@@ -60,46 +56,42 @@ impl Deletions {
 
 impl Export {
     pub(super) fn deletion_log(&self) -> MutexGuard<'_, DeletionLog> {
-        let mut log = self.deletions.log.lock();
+        let mut log = self.deletions.saved.log.lock();
         log.enter_epoch(self.router.agreed().state().epoch);
         log
+    }
+
+    pub(super) fn pending_deleted_events(&self) -> u64 {
+        self.deletions.saved.count()
     }
 
     /// What ClickHouse should have deleted and has not, for `/health`.
     pub(super) fn deletion_warnings(&self) -> Vec<String> {
         let failure = self.deletions.deleting.failure().or(self.deletions.rechecking.failure());
         let events = failure.map(|failure| {
-            let full = if self.deletion_log().is_full() { LOG_IS_FULL } else { "" };
-            format!("deleted events may still be in ClickHouse {}{full}", explain(&failure))
+            format!("deleted events may still be in ClickHouse {}", explain(&failure))
         });
-        self.erasure_warning().into_iter().chain(events).collect()
+        let unsaved = self.deletions.saving.failure().map(|failure| {
+            format!("cannot save the deletions that wait for ClickHouse {}", explain(&failure))
+        });
+        [self.erasure_warning(), events, unsaved].into_iter().flatten().collect()
     }
 
     /// Carries out deletions until it is cancelled.
     pub(super) async fn keep_deleting(&self) {
-        let Deletions { erasing, deleting, rechecking, .. } = &self.deletions;
+        let Deletions { saving, erasing, deleting, rechecking, .. } = &self.deletions;
         tokio::join!(
-            self.keep_saving(),
+            self.repeat(saving, "save what to delete", || self.save_pending()),
             self.repeat(erasing, "delete forgotten people", || self.erase_pending()),
             self.repeat(deleting, "delete events", || self.delete_next_batch()),
             self.repeat(rechecking, "look for deleted events", || self.recheck()),
         );
     }
 
-    /// Saves what is pending, however long ClickHouse takes. A full disk holds up nothing else.
-    async fn keep_saving(&self) {
-        let mut failures = 0;
-        loop {
-            tokio::time::sleep(Backoff::DELETIONS.pause(failures)).await;
-            let pending = self.deletion_log().pending().clone();
-            match self.deletions.saved.save(&pending).await {
-                Ok(()) => failures = 0,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot save the deletions for ClickHouse");
-                    failures += 1;
-                }
-            }
-        }
+    async fn save_pending(&self) -> Result<(), Failure> {
+        let saved = self.deletions.saved.clone();
+        let synced = async { tokio::task::spawn_blocking(move || saved.sync()).await? };
+        synced.await.map_err(|error| Failure { passes: true, code: None, text: error.to_string() })
     }
 
     async fn repeat<F>(&self, task: &Task, what: &str, attempt: impl Fn() -> F)
@@ -149,9 +141,7 @@ impl Export {
         match self.own_replicas().await {
             Ok(replicas) => {
                 let events = &self.as_exported(batch.clone());
-                replicas
-                    .on_each_shard(|one| async move { one.delete_events(events).await })
-                    .await?;
+                replicas.on_each_shard(|one| one.delete_events(events)).await?;
             }
             // The next leader has deleted them.
             Err(_) if self.led().is_empty() && !self.has_events(batch.clone()).await? => {}
@@ -165,7 +155,7 @@ impl Export {
         // This also finds out about take-overs.
         self.progress(Vec::new()).await?;
         let (replicas, events) = (self.prepare().await?, &self.as_exported(events));
-        let found = replicas.on_each_shard(|one| async move { one.has_events(events).await });
+        let found = replicas.on_each_shard(|one| one.has_events(events));
         Ok(found.await?.contains(&true))
     }
 

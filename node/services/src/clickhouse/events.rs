@@ -198,10 +198,11 @@ impl Sender {
         replicas: &Replicas,
         led: &[ShardId],
     ) -> Result<(), Failure> {
-        let progress = replicas.of(0).progress(self.export.router.cluster_id()).await?;
+        let cluster_id = self.export.router.cluster_id();
+        let progress = replicas.on_first(|one| one.progress(cluster_id)).await?;
         self.export.taken_over.store(progress.taken_over, Ordering::Relaxed);
         self.epoch = self.export.epoch();
-        let saved = replicas.of(0).checkpoints(self.epoch).await?;
+        let saved = replicas.on_first(|one| one.checkpoints(self.epoch)).await?;
         for shard in led {
             let there = saved.by_shard.get(shard);
             let is_own = self.cursors.get(shard).zip(there).is_some_and(|(cursor, there)| {
@@ -226,7 +227,7 @@ impl Sender {
         let changed = Checkpoints { by_shard, are_detailed: saved.are_detailed };
         if !changed.by_shard.is_empty() {
             let cluster_id = self.export.router.cluster_id();
-            replicas.of(0).save_checkpoints(cluster_id, self.epoch, &changed).await?;
+            replicas.on_first(|one| one.save_checkpoints(cluster_id, self.epoch, &changed)).await?;
             saved.by_shard.extend(changed.by_shard);
         }
         Ok(())

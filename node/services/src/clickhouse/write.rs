@@ -100,7 +100,7 @@ impl Export {
         // The versions are written before the rows, so that a restored shard can tell that
         // ClickHouse has newer rows.
         let written: Vec<(ShardId, u64)> = written.into_iter().collect();
-        replicas.of(0).save_written(self.router.cluster_id(), &written).await?;
+        replicas.on_first(|one| one.save_written(self.router.cluster_id(), &written)).await?;
         for ((place, grain), body) in bodies {
             self.bytes.add(body.len() as u64);
             replicas.insert(place, ROLLUPS[grain as usize], Bytes::from(body)).await?;

@@ -147,8 +147,13 @@ async fn a_deletion_outlasts_an_outage_and_a_restart_without_help_from_the_shard
     until_number(&server, EVENTS, 100).await;
     clickhouse.kill();
     node.restart_with(|_| {}).await;
+    let in_the_way = Path::new(&node.config.node.data_dir).join("clickhouse-deletions.json.tmp");
+    std::fs::create_dir(&in_the_way).expect("creates");
     delete_purchases(&node).await;
-    until_warning(&node, &["deleted events may still be in ClickHouse (retrying)"]).await;
+    let warnings =
+        ["deleted events may still be in ClickHouse (retrying)", "cannot save the deletions"];
+    until_warning(&node, &warnings).await;
+    std::fs::remove_dir(in_the_way).expect("removes");
     until_saved(&node, true).await;
     node.stop().await;
     clickhouse.restart().await;

@@ -17,9 +17,8 @@ const RECHECK_AFTER_MS: [i64; 5] = [MINUTE_MS, 10 * MINUTE_MS, HOUR_MS, 8 * HOUR
 /// Maximum number of ranges that are deleted in one go, which takes a few statements. A failure
 /// repeats no more than that.
 const BATCH_RANGES_MAX: usize = 100_000;
-/// The log takes no more deletions while this many ranges are pending, 64 MiB. They stay in the
-/// shards' lists meanwhile.
-const PENDING_RANGES_MAX: usize = 4 << 20;
+/// Maximum number of pending ranges that stay in memory, about 3 MB. The rest waits on disk.
+const PENDING_RANGES_MAX: usize = 2 * BATCH_RANGES_MAX;
 
 /// Events of several shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,23 +77,15 @@ pub struct DeletionLog {
 }
 
 impl DeletionLog {
-    /// Continues with what was pending before a restart.
-    pub fn resume(pending: Arc<EventSet>) -> Self {
-        Self { pending, ..Self::default() }
-    }
-
     /// Forgets everything from earlier epochs.
     pub fn enter_epoch(&mut self, epoch: u32) {
         if epoch > self.pending.epoch {
-            *self = Self::resume(EventSet::empty(epoch).into());
+            *self = Self { pending: EventSet::empty(epoch).into(), ..Self::default() };
         }
     }
 
     /// Notes a shard's list of deleted events. Only those that are new in it become pending.
     pub fn observe(&mut self, shard: ShardId, deleted: &Arc<Numbers>) {
-        if self.is_full() {
-            return;
-        }
         let before = self.seen.insert(shard, deleted.clone()).unwrap_or_default();
         if before != *deleted {
             let pending = Arc::make_mut(&mut self.pending).by_shard.entry(shard).or_default();
@@ -107,9 +98,24 @@ impl DeletionLog {
         &self.pending
     }
 
-    /// Whether further deletions have to wait in the shards.
-    pub fn is_full(&self) -> bool {
-        self.pending.ranges() >= PENDING_RANGES_MAX
+    /// A batch to move out of memory, if too many events are pending.
+    pub fn surplus(&self) -> Option<EventSet> {
+        (self.pending.ranges() > PENDING_RANGES_MAX).then(|| self.next_batch())
+    }
+
+    /// Drops pending events that are safe on disk.
+    pub fn spilled(&mut self, events: &EventSet) {
+        if events.epoch == self.pending.epoch {
+            Arc::make_mut(&mut self.pending).remove(events);
+        }
+    }
+
+    /// Makes events from disk pending again, unless their epoch is over.
+    pub fn load(&mut self, events: &EventSet) {
+        self.enter_epoch(events.epoch);
+        if events.epoch == self.pending.epoch {
+            Arc::make_mut(&mut self.pending).add(events);
+        }
     }
 
     /// The pending events to delete next.
@@ -180,25 +186,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_log_takes_what_it_had_put_off_once_a_batch_is_deleted() {
-        let mut log = DeletionLog::default();
-        for (shard, ranges) in [(0, 10), (1, PENDING_RANGES_MAX - 10)] {
-            log.observe(ShardId(shard), &Arc::new(Numbers::from_steps(&vec![(1, 1); ranges])));
-        }
-        let batch = observe(&mut log, [7]);
-        assert_eq!((batch.ranges(), log.pending.ranges()), (BATCH_RANGES_MAX, PENDING_RANGES_MAX));
-        log.deleted(&batch, 0);
-        observe(&mut log, [7]);
-        assert_eq!(log.pending.ranges(), PENDING_RANGES_MAX - BATCH_RANGES_MAX + 1);
-    }
-
-    #[test]
     fn a_new_epoch_is_not_confused_with_the_one_before() {
         let mut log = DeletionLog::default();
         let under_way = observe(&mut log, [1, 2]);
         log.enter_epoch(1);
         observe(&mut log, [2]);
         log.deleted(&under_way, 0);
+        log.load(&under_way);
+        assert_eq!(log.pending().count(), 1);
+        log.spilled(&under_way);
         assert_eq!((log.pending().count(), log.due_recheck(i64::MAX)), (1, None));
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Failure, SETTINGS, Server};
-use crate::schema::is_plain_name;
+use crate::schema::{is_cluster_name, is_plain_name};
 
 /// The first version that can merge our quantile sketches.
 pub const OLDEST_VERSION: (u32, u32) = (24, 1);
@@ -49,11 +49,9 @@ impl Server {
         }
     }
 
-    async fn hosts(&self, cluster: &str) -> Result<Hosts, Failure> {
-        if !is_plain_name(cluster) {
-            return Err(Failure::lasting(format!(
-                "the cluster `{cluster}` has a name that needs quotes"
-            )));
+    pub(super) async fn hosts(&self, cluster: &str) -> Result<Hosts, Failure> {
+        if !is_cluster_name(cluster) {
+            return Err(Failure::lasting(format!("`{cluster}` is not the name of a cluster")));
         }
         let sql = format!(
             "SELECT shard_num, host_name FROM system.clusters WHERE cluster = '{cluster}' ORDER \

@@ -12,7 +12,7 @@ use crate::rows::{epoch_of, index_of, version};
 
 /// Name of the view that records the owner. Creating it can only succeed once, which decides
 /// between clusters that start at the same time.
-const OWNER: &str = "tallymesh_owner";
+pub(super) const OWNER: &str = "tallymesh_owner";
 /// Error code for a table or view that already exists.
 const IS_THERE: u32 = 57;
 /// Error code for a column that does not exist.
@@ -47,26 +47,33 @@ impl Server {
     /// write the same keys.
     pub async fn claim(&self, cluster_id: &str) -> Result<(), Failure> {
         self.progress(cluster_id).await?;
-        let (view, on_cluster) =
-            (format!("{}.{OWNER}", self.place.database), self.place.on_cluster());
-        let comment = "The Tallymesh cluster that writes here";
-        match self
-            .run(&format!(
-                "CREATE VIEW {view}{on_cluster} AS SELECT '{cluster_id}' AS cluster COMMENT \
-                 '{comment}'"
-            ))
-            .await
-        {
-            Err(failure) if failure.code == Some(IS_THERE) => {
-                let owner: Vec<(String,)> =
-                    self.ask(&format!("SELECT cluster FROM {view}")).await?;
-                owner.iter().try_for_each(|(owner,)| self.check_owner(owner, cluster_id))
-            }
+        // A statement for the whole cluster would wait for servers that are down.
+        match self.check_claim(cluster_id).await {
+            Err(failure) if failure.is_not_there() || failure.lacks_right() => {}
+            claimed => return claimed,
+        }
+        let mut create = format!(
+            "CREATE VIEW {}.{OWNER}{} AS SELECT '{cluster_id}' AS cluster COMMENT 'The Tallymesh \
+             cluster that writes here'",
+            self.place.database,
+            self.place.on_cluster()
+        );
+        if self.is_replicated_database().await? {
+            create = self.place.in_replicated_database(&create);
+        }
+        match self.run_ddl(&create).await {
+            Err(failure) if failure.code == Some(IS_THERE) => self.check_claim(cluster_id).await,
             // Without the permission to create the view, only the written rows show who owns the
             // database.
             Err(failure) if failure.lacks_right() => Ok(()),
             made => made,
         }
+    }
+
+    async fn check_claim(&self, cluster_id: &str) -> Result<(), Failure> {
+        let sql = format!("SELECT cluster FROM {}.{OWNER}", self.place.database);
+        let owner: Vec<(String,)> = self.ask(&sql).await?;
+        owner.iter().try_for_each(|(owner,)| self.check_owner(owner, cluster_id))
     }
 
     fn check_owner(&self, owner: &str, cluster_id: &str) -> Result<(), Failure> {

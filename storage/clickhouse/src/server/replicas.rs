@@ -30,20 +30,23 @@ impl Shard {
         &self.replicas[turn % self.replicas.len()]
     }
 
-    /// Tries each replica until one answers, and stays with that one.
-    async fn on_any<T, F>(&self, work: &impl Fn(Server) -> F) -> Result<T, Failure>
+    /// Tries each replica until one succeeds, and stays with that one.
+    async fn on_any<'a, T, F>(&'a self, work: &impl Fn(&'a Server) -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         let first = self.turn.load(Ordering::Relaxed);
         let last = first + self.replicas.len() - 1;
         for turn in first..last {
-            match work(self.at(turn).clone()).await {
-                Err(failure) if failure.passes => self.turn.store(turn + 1, Ordering::Relaxed),
+            match work(self.at(turn)).await {
+                // A request that hung for long must not undo what later ones have found out.
+                Err(failure) if failure.may_be_local() => {
+                    self.turn.fetch_max(turn + 1, Ordering::Relaxed);
+                }
                 other => return other,
             }
         }
-        work(self.at(last).clone()).await
+        work(self.at(last)).await
     }
 }
 
@@ -62,15 +65,32 @@ impl Replicas {
         Self { shards: shards.into_iter().map(Shard::new).collect() }
     }
 
-    fn shard(&self, shard: usize) -> &Shard {
-        &self.shards[shard.min(self.shards.len() - 1)]
+    /// Does some work on one replica of a shard. If that does not answer, the next one is tried, so
+    /// the work must be safe to repeat.
+    ///
+    /// # Errors
+    /// The error of the last replica.
+    pub async fn on_shard<'a, T, F>(
+        &'a self,
+        shard: usize,
+        work: impl Fn(&'a Server) -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        self.check(shard)?;
+        self.shards[shard.min(self.shards.len() - 1)].on_any(&work).await
     }
 
-    /// Returns the server in use for a shard. Data that is stored only once for all shards is on
-    /// the first shard.
-    pub fn of(&self, shard: usize) -> &Server {
-        let shard = self.shard(shard);
-        shard.at(shard.turn.load(Ordering::Relaxed))
+    /// Does some work on the first shard, which has what is stored only once, such as the progress.
+    ///
+    /// # Errors
+    /// As [`Self::on_shard`].
+    pub async fn on_first<'a, T, F>(&'a self, work: impl Fn(&'a Server) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        self.on_shard(0, work).await
     }
 
     /// Does the same on one replica of every shard, side by side. If a replica does not answer, the
@@ -78,19 +98,15 @@ impl Replicas {
     ///
     /// # Errors
     /// The first error, once the other shards have finished.
-    pub async fn on_each_shard<T, F>(&self, work: impl Fn(Server) -> F) -> Result<Vec<T>, Failure>
+    pub async fn on_each_shard<'a, T, F>(
+        &'a self,
+        work: impl Fn(&'a Server) -> F,
+    ) -> Result<Vec<T>, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         let all = Vec::from_iter(self.shards.iter().map(|shard| shard.on_any(&work)));
         join_all(all).await.into_iter().collect()
-    }
-
-    /// Switches to the next replica of each shard, after one did not answer.
-    pub fn ask_others(&self) {
-        for shard in &self.shards {
-            shard.turn.fetch_add(1, Ordering::Relaxed);
-        }
     }
 
     /// Checks that the ClickHouse cluster has this shard. A single server accepts the rows of every
@@ -113,9 +129,7 @@ impl Replicas {
     /// # Errors
     /// The error of the last replica.
     pub async fn insert(&self, shard: usize, table: &str, rows: Bytes) -> Result<(), Failure> {
-        self.check(shard)?;
-        let rows = &rows;
-        self.shard(shard).on_any(&|one| async move { one.insert(table, rows.clone()).await }).await
+        self.on_shard(shard, |one| one.insert(table, rows.clone())).await
     }
 }
 

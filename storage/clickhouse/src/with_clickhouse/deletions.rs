@@ -92,7 +92,7 @@ async fn a_shard_or_replica_that_is_down_does_not_hold_up_the_others() {
     let hosts = vec![vec![down.clone()], vec![down, up]];
     let replicas = Replicas::new(&clickhouse.target("analytics"), &hosts);
     let events = &of_shard_0(&[3]);
-    let deleted = replicas.on_each_shard(|one| async move { one.delete_events(events).await });
+    let deleted = replicas.on_each_shard(|one| one.delete_events(events));
     assert!(deleted.await.is_err());
     assert_eq!(server.has_events(events).await, Ok(false));
 }

@@ -219,6 +219,8 @@ impl TheirTable {
             .with_url(&self.url)
             .with_user(&self.user)
             .with_database(&self.database)
+            // Otherwise older servers put an error into the middle of the rows.
+            .with_setting("wait_end_of_query", "1")
             .with_compression(Compression::None);
         let client = match &self.password {
             Some(password) => client.with_password(password),

@@ -1,13 +1,16 @@
 //! Saves pending deletions in the data directory. A shard may forget which events it deleted after
 //! three days, and ClickHouse can be down or refuse for longer.
+//!
+//! One file mirrors the log in memory. Batches that do not fit there spill into numbered files.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tallymesh_clickhouse::events::deletions::EventSet;
+use tallymesh_clickhouse::events::deletions::{DeletionLog, EventSet};
 use tallymesh_protocol::hash::text_hash;
 use tallymesh_storage::disk::{Disk, replace_file};
 
@@ -24,55 +27,92 @@ struct Contents {
 }
 
 pub(super) struct SavedDeletions {
-    file: Arc<File>,
-    on_disk: Mutex<Arc<EventSet>>,
+    pub log: Mutex<DeletionLog>,
+    /// Number of events in each numbered file.
+    spilled: Mutex<BTreeMap<u64, u64>>,
+    /// The contents of the mirror. Its lock is held for all I/O.
+    mirrored: Mutex<Arc<EventSet>>,
+    files: Files,
 }
 
 impl SavedDeletions {
-    /// Also returns the saved deletions. A file that cannot be read is logged and ignored.
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> (Self, Arc<EventSet>) {
-        let file = File { disk, path: data_dir.join(NAME), cluster_id: cluster_id.to_owned() };
-        let pending = file.read().unwrap_or_else(|error| {
-            tracing::error!(
-                path = %file.path.display(),
-                %error,
-                "cannot read pending deletions; those older than three days may stay in ClickHouse"
-            );
-            Arc::default()
+    /// Continues with what was pending before a restart.
+    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> Self {
+        let files = Files { disk, dir: data_dir.to_owned(), cluster_id: cluster_id.to_owned() };
+        let read = |name: &str| files.read(name).unwrap_or_else(|error| give_up(name, &error));
+        let names = files.disk.list(data_dir).unwrap_or_default();
+        let spilled = names.iter().filter_map(|name| {
+            Some((name.strip_prefix(NAME)?.strip_prefix('.')?.parse().ok()?, read(name).count()))
         });
-        (Self { file: Arc::new(file), on_disk: Mutex::new(pending.clone()) }, pending)
+        let (mut log, mirrored) = (DeletionLog::default(), read(NAME));
+        log.load(&mirrored);
+        let spilled = Mutex::new(spilled.collect());
+        Self { log: Mutex::new(log), spilled, mirrored: Mutex::new(mirrored), files }
     }
 
-    /// Saves the deletions if they have changed.
-    pub async fn save(&self, pending: &Arc<EventSet>) -> io::Result<()> {
-        let is_saved =
-            |saved: &Arc<EventSet>| saved == pending || (saved.is_empty() && pending.is_empty());
-        if !is_saved(&self.on_disk.lock()) {
-            let (file, events) = (self.file.clone(), pending.clone());
-            tokio::task::spawn_blocking(move || file.write(events)).await??;
+    /// Number of pending events, in memory and on disk.
+    pub fn count(&self) -> u64 {
+        let spilled = self.spilled.lock();
+        spilled.values().sum::<u64>() + self.log.lock().pending().count()
+    }
+
+    /// Saves what has changed, and moves batches between memory and disk. An event leaves a file
+    /// only after it has reached another one. This blocks.
+    pub fn sync(&self) -> io::Result<()> {
+        let mut mirrored = self.mirrored.lock();
+        let surplus = || self.log.lock().surplus();
+        while let Some(batch) = surplus().map(Arc::new) {
+            let number = self.spilled.lock().last_key_value().map_or(1, |(last, _)| last + 1);
+            self.files.write(&format!("{NAME}.{number}"), batch.clone())?;
+            self.spilled.lock().insert(number, batch.count());
+            self.log.lock().spilled(&batch);
         }
-        *self.on_disk.lock() = pending.clone();
+        let oldest = self.spilled.lock().keys().next().copied();
+        if let Some(number) = oldest.filter(|_| self.log.lock().pending().is_empty()) {
+            *mirrored = self.files.make_mirror(&format!("{NAME}.{number}"))?;
+            self.log.lock().load(&mirrored);
+            self.spilled.lock().remove(&number);
+        }
+        let pending = self.log.lock().pending().clone();
+        if *mirrored != pending {
+            self.files.write(NAME, pending.clone())?;
+        }
+        *mirrored = pending;
         Ok(())
     }
 }
 
-struct File {
+fn give_up(file: &str, error: &io::Error) -> Arc<EventSet> {
+    tracing::error!(
+        file,
+        %error,
+        "cannot read pending deletions; those older than three days may stay in ClickHouse"
+    );
+    Arc::default()
+}
+
+struct Files {
     disk: Arc<dyn Disk>,
-    path: PathBuf,
+    dir: PathBuf,
     cluster_id: String,
 }
 
-impl File {
+impl Files {
     fn checksum(&self, events: &EventSet) -> io::Result<u64> {
         Ok(text_hash(&serde_json::to_vec(&(&self.cluster_id, events))?))
     }
 
-    fn read(&self) -> io::Result<Arc<EventSet>> {
-        if !self.disk.exists(&self.path) {
+    /// A missing or damaged file counts as empty.
+    fn read(&self, name: &str) -> io::Result<Arc<EventSet>> {
+        let path = self.dir.join(name);
+        if !self.disk.exists(&path) {
             return Ok(Arc::default());
         }
-        let Contents { format_version, checksum, events } =
-            serde_json::from_slice(&self.disk.read(&self.path)?)?;
+        Ok(self.decode(&self.disk.read(&path)?).unwrap_or_else(|error| give_up(name, &error)))
+    }
+
+    fn decode(&self, json: &[u8]) -> io::Result<Arc<EventSet>> {
+        let Contents { format_version, checksum, events } = serde_json::from_slice(json)?;
         if format_version != VERSION {
             return Err(io::Error::other(format!("its format is {format_version}, not {VERSION}")));
         }
@@ -82,17 +122,30 @@ impl File {
         Ok(events)
     }
 
-    fn write(&self, events: Arc<EventSet>) -> io::Result<()> {
+    /// Turns a numbered file into the mirror, which also works on a full disk.
+    fn make_mirror(&self, name: &str) -> io::Result<Arc<EventSet>> {
+        let events = self.read(name)?;
         if events.is_empty() {
-            return if self.disk.exists(&self.path) {
-                self.disk.remove(&self.path)
-            } else {
-                Ok(())
-            };
+            self.remove(name)?;
+            self.remove(NAME)?;
+        } else {
+            self.disk.rename(&self.dir.join(name), &self.dir.join(NAME))?;
+        }
+        Ok(events)
+    }
+
+    fn write(&self, name: &str, events: Arc<EventSet>) -> io::Result<()> {
+        if events.is_empty() {
+            return self.remove(name);
         }
         let checksum = self.checksum(&events)?;
         let json = serde_json::to_vec(&Contents { format_version: VERSION, checksum, events })?;
-        replace_file(&*self.disk, &self.path, &json)
+        replace_file(&*self.disk, &self.dir.join(name), &json)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let path = self.dir.join(name);
+        if self.disk.exists(&path) { self.disk.remove(&path) } else { Ok(()) }
     }
 }
 
@@ -104,24 +157,49 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn only_undamaged_deletions_of_this_cluster_are_read_back() {
+    const SHARD: ShardId = ShardId(1);
+
+    fn open(data_dir: &Path, cluster_id: &str) -> SavedDeletions {
+        SavedDeletions::open(Arc::new(RealDisk), data_dir, cluster_id)
+    }
+
+    #[test]
+    fn only_undamaged_deletions_of_this_cluster_are_read_back() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (data_dir, path) = (dir.path().join("data"), dir.path().join("data").join(NAME));
-        let open = |cluster_id| SavedDeletions::open(Arc::new(RealDisk), &data_dir, cluster_id);
-        let by_shard = [(ShardId(1), Numbers::of(vec![7]))].into();
-        let events = Arc::new(EventSet { epoch: 2, by_shard });
-        let saved = open("ours").0;
-        // The first write fails, and the next call repeats it.
-        assert!(saved.save(&events).await.is_err());
-        std::fs::create_dir(&data_dir).expect("creates");
-        saved.save(&events).await.expect("saves");
-        assert_eq!((open("ours").1, open("theirs").1), (events, Arc::default()));
+        let (saved, path) = (open(dir.path(), "ours"), dir.path().join(NAME));
+        let events = EventSet { epoch: 2, by_shard: [(SHARD, Numbers::of(vec![7]))].into() };
+        saved.log.lock().load(&events);
+        saved.sync().expect("saves");
+        assert_eq!(open(dir.path(), "ours").log.lock().next_batch(), events);
+        assert_eq!(open(dir.path(), "theirs").count(), 0);
 
         let json = std::fs::read_to_string(&path).expect("reads");
         std::fs::write(&path, json.replace("[7,8]", "[3,8]")).expect("writes");
-        assert!(open("ours").1.is_empty());
-        saved.save(&Arc::default()).await.expect("removes");
-        assert!(!path.exists());
+        assert_eq!(open(dir.path(), "ours").count(), 0);
+    }
+
+    #[test]
+    fn deletions_that_do_not_fit_in_memory_outlast_failed_writes_and_restarts() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let data_dir = dir.path().join("data");
+        let all = Arc::new(Numbers::from_steps(&vec![(1, 1); 310_000]));
+        let mut saved = open(&data_dir, "ours");
+        saved.log.lock().observe(SHARD, &all);
+        assert!(saved.sync().is_err());
+        std::fs::create_dir(&data_dir).expect("creates");
+        saved.sync().expect("saves");
+        assert_eq!(saved.log.lock().pending().count(), 110_000);
+
+        let mut deleted = Numbers::default();
+        for left in [310_000, 210_000, 200_000, 100_000] {
+            assert_eq!(saved.count(), left);
+            saved = open(&data_dir, "ours");
+            let batch = saved.log.lock().next_batch();
+            deleted.join(&batch.by_shard[&SHARD]);
+            saved.log.lock().deleted(&batch, 0);
+            saved.sync().expect("saves");
+        }
+        assert!(deleted == *all);
+        assert_eq!(RealDisk.list(&data_dir).expect("lists"), [""; 0]);
     }
 }
