@@ -103,7 +103,11 @@ async fn migrate(args: MigrateArgs) -> Result<(), CliError> {
         };
         let text =
             |step: &Step| format!("-- {}\n{};\n\n", step.name, step.statements.join(";\n\n"));
-        return print_text(&String::from_iter(pending.iter().map(text)));
+        let mut script = String::from_iter(pending.iter().map(text));
+        if pending.iter().any(Step::may_hide_migrations) {
+            script += "-- Repeat this command afterwards, because migrations may follow.\n";
+        }
+        return print_text(&script);
     }
     let done = needed(replicas)?.on_first(Server::migrate).await.map_err(failed)?;
     let names: Vec<&str> = done.iter().map(|step| step.name).collect();

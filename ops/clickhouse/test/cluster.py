@@ -17,7 +17,7 @@ from fleet import free_ports
 
 # ClickHouse recognises itself only in loopback addresses that consist of zeros and ones.
 HOSTS = ["127.0.0.1", "127.0.1.1", "127.1.0.1", "127.1.1.1"]
-TIMEOUT_S = 100
+TIMEOUT_S = 180
 CONFIG = """<clickhouse>
   <tcp_port>{tcp}</tcp_port>
   <interserver_http_host>{host}</interserver_http_host>
@@ -63,6 +63,8 @@ class Cluster:
         self.directory, self.shards = directory, shards
         self.http, self.interserver, self.keeper_port, *self.tcp = free_ports(3 + len(HOSTS))
         self.running, self.keeper = {}, None
+        # The {shard} macros of servers, where they are not the position of the shard.
+        self.macros = {}
 
     def url(self, server):
         return f"http://{HOSTS[server]}:{self.http}"
@@ -88,12 +90,13 @@ class Cluster:
         def replica(n):
             return f"<replica><host>{HOSTS[n]}</host><port>{self.tcp[n]}</port></replica>"
 
+        position = next(at for at, shard in enumerate(self.shards) if server in shard)
         return CONFIG.format(
             host=HOSTS[server],
             tcp=self.tcp[server],
             interserver=self.interserver,
             keeper=self.keeper_port,
-            shard=next(at for at, shard in enumerate(self.shards) if server in shard),
+            shard=self.macros.get(server, position),
             shards="".join(f"<shard>{''.join(map(replica, of))}</shard>" for of in self.shards),
         )
 
@@ -111,6 +114,11 @@ class Cluster:
         connected = "SELECT count() > 0 FROM system.zookeeper WHERE path = '/'"
         for server in servers:
             until(f"the start of server {server}", lambda: self.ask(server, connected), "1")
+
+    def reshape(self, shards):
+        """Restarts all servers with other shards."""
+        self.shards = shards
+        self.start()
 
     def kill(self, server):
         if process := self.running.pop(server, None):

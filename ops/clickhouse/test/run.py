@@ -189,14 +189,68 @@ def balancer_before_replicas_that_lag(cluster, export):
 
 
 @case([[0]])
-def shard_added(cluster, export):
+def shards_added(cluster, export):
+    export.start()
+    for shards in [[0], [1]], [[0], [1], [2]]:
+        export.check()
+        cluster.reshape(shards)
+        export.restart()
+        export.send()
+    export.delete()
+
+
+@case([[0]])
+def shard_added_in_front(cluster, export):
     export.start()
     export.check()
-    cluster.shards = [[0], [1]]
-    cluster.start()
+    cluster.macros = {0: 0, 1: 1}
+    cluster.reshape([[1], [0]])
     export.restart()
+    export.until_warning("add new ones at the end")
+    cluster.reshape([[0], [1]])
     export.send()
+
+
+@case([[0]])
+def only_one_node_restarts_for_a_new_shard(cluster, export):
+    export.start(nodes=3)
+    export.check_settled()
+    cluster.reshape([[0], [1]])
+    export.fleet.kill(2)
+    export.fleet.start(2)
+    export.send()
+    export.check_settled()
+    # Nothing goes to the new shard before next month, so these copies stand in for such rows.
+    rows = "SELECT * FROM analytics.events_all WHERE event = 'b' OR user_id = 'u7'"
+    cluster.ask(1, f"INSERT INTO analytics.events {rows}")
     export.delete()
+
+
+@case([[0], [1]])
+def single_server_gets_a_second_shard(cluster, export):
+    export.start(cluster="")
+    export.check(0)
+    export.fleet.stop()
+    export.start()
+
+
+@case([[0], [1]])
+def replica_added_with_the_wrong_macro(cluster, export):
+    export.start()
+    export.check()
+    cluster.macros = {2: 0}
+    cluster.reshape([[0], [1, 2]])
+    export.until_warning("shard 2 has `0`")
+    cluster.macros = {}
+    cluster.start(2)
+
+
+@case([[0, 1]])
+def database_dropped(cluster, export):
+    export.start()
+    export.check_settled()
+    cluster.ask(0, "DROP DATABASE analytics ON CLUSTER test SYNC")
+    export.send()
 
 
 @case([[1], [2]])
@@ -207,8 +261,7 @@ def replica_added(cluster, export):
     cluster.ask(1, f"ALTER TABLE analytics.events ON CLUSTER test {ttl}")
     definer = "MODIFY SQL SECURITY DEFINER DEFINER = default"
     cluster.ask(1, f"ALTER TABLE analytics.metrics_daily ON CLUSTER test {definer}")
-    cluster.shards = [[0, 1], [2]]
-    cluster.start()
+    cluster.reshape([[0, 1], [2]])
     export.restart()
     export.send()
     export.check()
@@ -272,9 +325,13 @@ def least_rights(cluster, export):
 @case([[0, 1]])
 def replicated_database(cluster, export):
     engine = "Replicated('/databases/analytics', '{shard}', '{replica}')"
-    cluster.ask(0, f"CREATE DATABASE analytics ON CLUSTER test ENGINE = {engine}")
+    create = f"CREATE DATABASE IF NOT EXISTS analytics ON CLUSTER test ENGINE = {engine}"
+    cluster.ask(0, create)
     export.start()
     export.check()
+    cluster.reshape([[0, 1, 2]])
+    export.until_warning("create it on new servers")
+    cluster.ask(0, create)
     export.delete()
 
 

@@ -166,6 +166,11 @@ fn on_cluster(statement: &str, database: &str, cluster: &str) -> Vec<String> {
     });
     let mut statements =
         vec![format!("{name} ON CLUSTER '{cluster}'\n{rest}").trim_end().to_owned()];
+    // A view from the time of a single server would go on reading only its own shard.
+    let view = format!("{database}.product_events");
+    if name.ends_with(&view) {
+        statements.insert(0, format!("DROP VIEW IF EXISTS {view} ON CLUSTER '{cluster}'"));
+    }
     let written = WRITTEN
         .iter()
         .find(|table| name.ends_with(&format!("TABLE IF NOT EXISTS {database}.{table}")));

@@ -69,8 +69,9 @@ const TOO_MANY_BYTES: u32 = 307;
 /// Error codes of a query that exceeds a limit of ClickHouse: rows, time, speed, memory, bytes.
 const TOO_MUCH: [u32; 6] = [158, 159, 160, 241, TOO_MANY_BYTES, 396];
 
+const NO_DATABASE: u32 = 81;
 /// Error codes for a missing table or database.
-const NOT_THERE: [u32; 2] = [60, 81];
+const NOT_THERE: [u32; 2] = [60, NO_DATABASE];
 /// Error code for a replica that Keeper already knows, usually from before it lost its disk.
 const REPLICA_EXISTS: u32 = 253;
 /// Error code for an unknown user or a wrong password.

@@ -33,6 +33,11 @@ impl Spreads {
         self.0.last().map(|spread| spread.over)
     }
 
+    /// The start of the newest spread, which may be in the future.
+    pub fn newest_from_ms(&self) -> Option<i64> {
+        self.0.last().map(|spread| spread.from_ms)
+    }
+
     /// Appends `next` to the history, unless the number of ClickHouse shards is unchanged.
     ///
     /// # Errors

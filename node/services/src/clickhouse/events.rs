@@ -226,6 +226,12 @@ impl Sender {
         let by_shard = all.filter(|(shard, now)| saved.by_shard.get(shard) != Some(now)).collect();
         let changed = Checkpoints { by_shard, are_detailed: saved.are_detailed };
         if !changed.by_shard.is_empty() {
+            // Somebody else may have recreated dropped tables, so that no insert of ours failed.
+            let there = replicas.on_first(|one| one.checkpoints(self.epoch)).await?.by_shard;
+            if saved.by_shard.keys().any(|shard| !there.contains_key(shard)) {
+                (self.doubts_saved, self.queue) = (true, None);
+                return Ok(());
+            }
             let cluster_id = self.export.router.cluster_id();
             replicas.on_first(|one| one.save_checkpoints(cluster_id, self.epoch, &changed)).await?;
             saved.by_shard.extend(changed.by_shard);

@@ -19,6 +19,9 @@ impl Export {
     /// Checks the server and creates the schema. Does nothing once that has succeeded.
     pub(super) async fn prepare(&self) -> Result<Arc<Replicas>, Failure> {
         let mut prepared = self.prepared.lock().await;
+        // Another node may have found more shards.
+        let agreed = self.spreads().over().map_or(0, usize::from);
+        prepared.take_if(|replicas| replicas.shard_count() < agreed);
         if let Some(replicas) = &*prepared {
             return Ok(replicas.clone());
         }
@@ -33,6 +36,7 @@ impl Export {
         }
         replicas.on_first(|one| one.claim(self.router.cluster_id())).await?;
         if self.target.place.cluster.is_some() {
+            self.check_spread(&replicas).await?;
             self.agree_on(hosts.len() as u16).await?;
         }
         *prepared = Some(replicas.clone());
@@ -56,6 +60,10 @@ impl Export {
             let Some(replicas) = prepared.filter(|_| self.target.place.cluster.is_some()) else {
                 continue;
             };
+            // A dropped database is left to the next write, whose failure has everything sent again.
+            if replicas.on_first(|one| one.progress(self.router.cluster_id())).await.is_err() {
+                continue;
+            }
             let result = self.migrate(&replicas).await;
             failures = if result == Ok(None) { 0 } else { failures + 1 };
             if let Err(failure) = result {
@@ -76,15 +84,41 @@ impl Export {
         }
     }
 
-    /// Makes the cluster agree on how rows are spread over the shards of ClickHouse.
-    async fn agree_on(&self, over: u16) -> Result<(), Failure> {
-        let known = self.spreads().over();
-        if known == Some(over) {
+    /// Checks that existing rows are on the shards where their next versions would go, because they
+    /// would otherwise count twice. Rows from before `clickhouse.cluster` was set stay in place.
+    async fn check_spread(&self, replicas: &Replicas) -> Result<(), Failure> {
+        if replicas.shard_count() == 1 {
             return Ok(());
         }
-        let later =
-            || Some(Stretch::month(Grain::Day, self.clock.wall_ms() + SPREAD_AFTER_MS)?.to_ms);
-        let from_ms = known.and_then(|_| later()).unwrap_or(i64::MIN);
+        let stored = replicas.on_each_shard(Server::stored_months).await?;
+        let misplaced = |place_of: &(dyn Fn(u16, i64) -> usize + Sync)| {
+            (0..stored.len()).find(|&at| stored[at].iter().any(|&(of, ms)| place_of(of, ms) != at))
+        };
+        if self.spreads().over().is_none() && stored.iter().any(|months| !months.is_empty()) {
+            let fits = |over: &u16| misplaced(&|shard, _| usize::from(shard % over)).is_none();
+            if let Some(over) = (1..=stored.len() as u16).find(fits) {
+                self.agree_on(over).await?;
+            }
+        }
+        let spreads = self.spreads();
+        let Some(at) = misplaced(&|shard, ms| spreads.place_of(shard, ms)) else { return Ok(()) };
+        let text = format!(
+            "shard {} of ClickHouse has rows that belong on another shard. Keep the cluster's name \
+             and the order of its shards, add new ones at the end, and do not move rows between them",
+            at + 1
+        );
+        Err(Failure { passes: false, code: None, text })
+    }
+
+    /// Makes the cluster agree on how rows are spread over the shards of ClickHouse.
+    async fn agree_on(&self, over: u16) -> Result<(), Failure> {
+        let known = self.spreads();
+        if known.over() == Some(over) {
+            return Ok(());
+        }
+        let soonest_ms = self.clock.wall_ms() + SPREAD_AFTER_MS;
+        let month_after = |ms: i64| Some(Stretch::month(Grain::Day, ms.max(soonest_ms))?.to_ms);
+        let from_ms = known.newest_from_ms().and_then(month_after).unwrap_or(i64::MIN);
         let command = MetaCommand::Spread { place: self.place(), spread: Spread { from_ms, over } };
         let refused = |why| Failure {
             passes: false,

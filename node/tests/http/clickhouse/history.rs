@@ -256,3 +256,19 @@ async fn expired_events_are_not_exported() {
     until_number(&server, &format!("{EVENTS} WHERE event = 'page_view'"), 88).await;
     assert_eq!(server.ask(&format!("{EVENTS} WHERE event = 'buy'")).await, Ok(vec![(2,)]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_are_sent_again_when_their_tables_were_replaced_between_two_inserts() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let mut node = TestNode::start_with(crowded).await;
+    node.restart_with(with_events(clickhouse.url())).await;
+    assert!(node.post_ndjson(events(0, 100)).await.is_ok());
+    until_number(&server, "SELECT max(version) FROM analytics.tallymesh_events", 100).await;
+    for table in ["events", "tallymesh_events"] {
+        server.run(&format!("TRUNCATE TABLE analytics.{table}")).await.expect("it is emptied");
+    }
+    assert!(node.post_ndjson(events(100, 110)).await.is_ok());
+    until_number(&server, EVENTS, 110).await;
+}

@@ -49,6 +49,40 @@ impl Server {
         layout.statements(&self.place).map_err(Failure::lasting)
     }
 
+    /// Checks that new tables would join the replicas of their own shard.
+    pub(super) async fn check_macros(&self, cluster: &str) -> Result<(), Failure> {
+        let sql = format!(
+            "SELECT DISTINCT shard_num, getMacro('shard') FROM clusterAllReplicas('{cluster}', \
+             system.clusters) WHERE cluster = '{cluster}' AND is_local ORDER BY shard_num"
+        );
+        let all: Vec<(u32, String)> = self.ask(&sql).await?;
+        if all.iter().all(|a| all.iter().all(|b| (a.0 == b.0) == (a.1 == b.1))) {
+            return Ok(());
+        }
+        let found =
+            Vec::from_iter(all.iter().map(|(shard, of)| format!("shard {shard} has `{of}`")));
+        Err(Failure::lasting(format!(
+            "each shard of `{cluster}` needs one {{shard}} macro of its own, but {}",
+            found.join(", ")
+        )))
+    }
+
+    /// Lists the Tallymesh shards whose rollups this server stores, with one time from each month
+    /// (UTC milliseconds).
+    ///
+    /// # Errors
+    /// Errors of ClickHouse.
+    pub async fn stored_months(&self) -> Result<Vec<(u16, i64)>, Failure> {
+        let sql = format!(
+            "SELECT shard, toInt64(min(time)) * 1000 FROM {}.rollups_1d GROUP BY shard, toYYYYMM(time)",
+            self.place.database
+        );
+        match self.ask(&sql).await {
+            Err(failure) if failure.is_not_there() => Ok(Vec::new()),
+            months => months,
+        }
+    }
+
     async fn layout(&self, cluster: &str) -> Result<Layout, Failure> {
         let (hosts, database) = (self.hosts(cluster).await?, &self.place.database);
         let everywhere = |table| {

@@ -1,6 +1,6 @@
 //! Creates the tables and views that are missing.
 
-use super::{Failure, REPLICA_EXISTS, Server};
+use super::{Failure, NO_DATABASE, REPLICA_EXISTS, Server};
 use crate::schema::{MIGRATIONS, Migration};
 
 /// Error code for `DROP VIEW` on an object that is not a view.
@@ -16,6 +16,13 @@ const COPY: &str = "existing tables to new servers";
 pub struct Step {
     pub name: &'static str,
     pub statements: Vec<String>,
+}
+
+impl Step {
+    /// Whether migrations may turn out to be pending once this has run.
+    pub fn may_hide_migrations(&self) -> bool {
+        self.name == COPY
+    }
 }
 
 impl Server {
@@ -46,20 +53,29 @@ impl Server {
     /// Errors of ClickHouse. In a cluster, every server has to answer, and the replicas of each
     /// shard have to share their data.
     pub async fn pending(&self) -> Result<Vec<Step>, Failure> {
-        let (copies, is_replicated) =
-            (self.missing_on_servers().await?, self.is_replicated_database().await?);
-        if !copies.is_empty() && !is_replicated {
-            return Ok(vec![Step { name: COPY, statements: copies }]);
-        }
-        let first = self.lacking().await?.first().map_or(u32::MAX, |step| step.number);
-        let step = |migration: &Migration| {
-            let mut statements = migration.script(&self.place);
-            if is_replicated {
-                statements.iter_mut().for_each(|sql| *sql = self.place.in_replicated_database(sql));
-            }
-            Step { name: migration.file, statements }
+        let copies = self.missing_on_servers().await?;
+        let mut steps = if copies.is_empty() {
+            let first = self.lacking().await?.first().map_or(u32::MAX, |step| step.number);
+            let pending = MIGRATIONS.iter().filter(|migration| migration.number >= first);
+            pending.map(|of| Step { name: of.file, statements: of.script(&self.place) }).collect()
+        } else {
+            vec![Step { name: COPY, statements: copies }]
         };
-        Ok(MIGRATIONS.iter().filter(|migration| migration.number >= first).map(step).collect())
+        let (Some(cluster), Some(first)) = (&self.place.cluster, steps.first()) else {
+            return Ok(steps);
+        };
+        if !self.is_replicated_database().await? {
+            self.check_macros(cluster).await?;
+        } else if first.name == COPY {
+            let text =
+                "the database has the engine Replicated, so create it on new servers by hand";
+            return Err(Failure { code: Some(NO_DATABASE), ..Failure::lasting(text) });
+        } else {
+            for sql in steps.iter_mut().flat_map(|step| &mut step.statements) {
+                *sql = self.place.in_replicated_database(sql);
+            }
+        }
+        Ok(steps)
     }
 
     /// Runs the pending steps before rows are written. If this server can take rollups without
@@ -122,9 +138,14 @@ impl Server {
 
     /// Whether the database itself takes statements to all servers.
     pub(super) async fn is_replicated_database(&self) -> Result<bool, Failure> {
-        let name = &self.place.database;
-        let database = format!("system.databases WHERE name = '{name}' AND engine = 'Replicated'");
-        Ok(self.place.cluster.is_some() && self.has_any(&database).await?)
+        let Some(cluster) = &self.place.cluster else { return Ok(false) };
+        // This server may be the new one that lacks the database.
+        self.has_any(&format!(
+            "clusterAllReplicas('{cluster}', system.databases) WHERE name = '{}' AND engine = \
+             'Replicated'",
+            self.place.database
+        ))
+        .await
     }
 }
 

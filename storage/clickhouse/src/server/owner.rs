@@ -58,7 +58,7 @@ impl Server {
             self.place.database,
             self.place.on_cluster()
         );
-        if self.is_replicated_database().await? {
+        if self.is_replicated_database().await == Ok(true) {
             create = self.place.in_replicated_database(&create);
         }
         match self.run_ddl(&create).await {

@@ -65,6 +65,10 @@ impl Replicas {
         Self { shards: shards.into_iter().map(Shard::new).collect() }
     }
 
+    pub fn shard_count(&self) -> usize {
+        self.shards.len()
+    }
+
     /// Does some work on one replica of a shard. If that does not answer, the next one is tried, so
     /// the work must be safe to repeat.
     ///
