@@ -277,7 +277,7 @@ impl Export {
                     continue;
                 };
                 if newest - first > applied {
-                    return Err(set_back(shard, applied));
+                    return Err(set_back(shard, &format!("ends at entry {applied}")));
                 }
             }
             let from = match progress.flushed.get(&shard) {
@@ -450,10 +450,10 @@ fn explain(failure: &Failure) -> String {
 
 /// Explains that ClickHouse has newer rows than the shard, which would override whatever the shard
 /// writes.
-fn set_back(shard: ShardId, applied: u64) -> Failure {
+fn set_back(shard: ShardId, position: &str) -> Failure {
     let text = format!(
-        "ClickHouse has rows of this cluster that are newer than its own log (shard {shard} ends \
-         at entry {applied}). Either the cluster was restored from a copy: then `tallymesh \
+        "ClickHouse has rows of this cluster that are newer than its own log (shard {shard} \
+         {position}). Either the cluster was restored from a copy: then `tallymesh \
          clickhouse take-over` replaces the newer rows. Or this is a copy of a cluster that still \
          runs: then give it a database of its own (clickhouse.database)"
     );

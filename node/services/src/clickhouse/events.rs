@@ -17,6 +17,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use tallymesh_clickhouse::backoff::Backoff;
 use tallymesh_clickhouse::events::EVENTS;
 use tallymesh_clickhouse::events::cursor::{Checkpoint, Cursor};
+use tallymesh_clickhouse::rows::epoch_of;
 use tallymesh_clickhouse::server::{Checkpoints, Failure, Replicas};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::Unread;
@@ -202,6 +203,10 @@ impl Sender {
         let progress = replicas.on_first(|one| one.progress(cluster_id)).await?;
         self.export.taken_over.store(progress.taken_over, Ordering::Relaxed);
         self.epoch = self.export.epoch();
+        // A later epoch would hide our checkpoints, and all events would be sent over and over.
+        if let Some((&shard, _)) = progress.written.iter().find(|of| epoch_of(*of.1) > self.epoch) {
+            return Err(set_back(shard, &format!("is in epoch {}", self.epoch)));
+        }
         let saved = replicas.on_first(|one| one.checkpoints(self.epoch)).await?;
         for shard in led {
             let there = saved.by_shard.get(shard);
@@ -251,7 +256,7 @@ impl Sender {
             return Ok(None);
         };
         if next > events.next || files_below > applied_index + 1 {
-            return Err(set_back(shard, applied_index));
+            return Err(set_back(shard, &format!("ends at entry {applied_index}")));
         }
         let listed = Vec::from_iter(files.iter().map(|kept| &kept.file));
         let due = cursor.plan(events.first(), &listed, self.export.now_ms());

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use tallymesh_clickhouse::rows::version;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::HOUR_MS;
@@ -271,4 +272,16 @@ async fn events_are_sent_again_when_their_tables_were_replaced_between_two_inser
     }
     assert!(node.post_ndjson(events(100, 110)).await.is_ok());
     until_number(&server, EVENTS, 110).await;
+
+    // Checkpoints of a later epoch hide this node's, too, but sending again would never end.
+    for table in ["tallymesh_writes", "tallymesh_events"] {
+        let later = format!(
+            "INSERT INTO analytics.{table} (cluster, shard, version) SELECT cluster, 0, {} FROM \
+             analytics.tallymesh_owner",
+            version(1, 0)
+        );
+        server.run(&later).await.expect("it is inserted");
+    }
+    assert!(node.post_ndjson(events(110, 120)).await.is_ok());
+    until_warning(&node, &["cannot export raw events", "is in epoch 0"]).await;
 }
