@@ -165,6 +165,17 @@ def replica_hangs(cluster, export):
 
 
 @case([[0, 1]])
+def restart_beside_a_hanging_replica(cluster, export):
+    export.start()
+    export.check()
+    cluster.running[1].send_signal(signal.SIGSTOP)
+    export.restart()
+    export.send()
+    export.check(0)
+    cluster.running[1].send_signal(signal.SIGCONT)
+
+
+@case([[0, 1]])
 def keeper_down(cluster, export):
     export.start()
     export.check()
@@ -250,6 +261,11 @@ def database_dropped(cluster, export):
     export.start()
     export.check_settled()
     cluster.ask(0, "DROP DATABASE analytics ON CLUSTER test SYNC")
+    export.send()
+    export.check_settled()
+    # This time the tables are back before any insert can fail.
+    cluster.ask(0, "DROP DATABASE analytics ON CLUSTER test SYNC")
+    export.command("migrate")
     export.send()
 
 
