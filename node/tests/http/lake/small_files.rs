@@ -110,9 +110,9 @@ async fn the_export_to_clickhouse_continues_in_the_middle_of_a_merged_file() {
     (node.config.clickhouse.url, node.config.clickhouse.events) = (clickhouse.url(), true);
     add_file(&mut node, 1, NEW_YEAR_MS + DAY_MS).await;
     until_answer(&server, ids, "1").await;
-    // The progress is recorded after the events.
-    let progress = "SELECT if(count() > 0, 'yes', 'no') FROM analytics.tallymesh_events";
-    until_answer(&server, progress, "yes").await;
+    // A checkpoint covers the event only a round after its file was sent.
+    let progress = "SELECT toString(max(version)) FROM analytics.tallymesh_events";
+    until_answer(&server, progress, "1").await;
 
     // In the merged file, which is sorted by time, the exported event lies between the others.
     node.restart_with(|config| config.clickhouse = Config::default().clickhouse).await;
