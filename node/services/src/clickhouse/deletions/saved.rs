@@ -30,8 +30,8 @@ pub(super) struct SavedDeletions {
     pub log: Mutex<DeletionLog>,
     /// Number of events in each numbered file.
     spilled: Mutex<BTreeMap<u64, u64>>,
-    /// The contents of the mirror. Its lock is held for all I/O.
-    mirrored: Mutex<Arc<EventSet>>,
+    /// The contents of the mirror, once it has been read. Its lock is held for all I/O.
+    mirrored: Mutex<Option<Arc<EventSet>>>,
     files: Files,
 }
 
@@ -39,15 +39,24 @@ impl SavedDeletions {
     /// Continues with what was pending before a restart.
     pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> Self {
         let files = Files { disk, dir: data_dir.to_owned(), cluster_id: cluster_id.to_owned() };
-        let read = |name: &str| files.read(name).unwrap_or_else(|error| give_up(name, &error));
-        let names = files.disk.list(data_dir).unwrap_or_default();
-        let spilled = names.iter().filter_map(|name| {
-            Some((name.strip_prefix(NAME)?.strip_prefix('.')?.parse().ok()?, read(name).count()))
-        });
-        let (mut log, mirrored) = (DeletionLog::default(), read(NAME));
-        log.load(&mirrored);
-        let spilled = Mutex::new(spilled.collect());
-        Self { log: Mutex::new(log), spilled, mirrored: Mutex::new(mirrored), files }
+        let (log, spilled, mirrored) = Default::default();
+        let saved = Self { log, spilled, mirrored, files };
+        // If this fails, `sync` tries again and reports why.
+        *saved.mirrored.lock() = saved.load().ok();
+        saved
+    }
+
+    /// Reads all files, and returns the contents of the mirror.
+    fn load(&self) -> io::Result<Arc<EventSet>> {
+        let number_of = |name: &str| name.strip_prefix(NAME)?.strip_prefix('.')?.parse().ok();
+        for name in self.files.disk.list(&self.files.dir)? {
+            if let Some(number) = number_of(&name) {
+                // An unreadable one is tried again when it is due.
+                let count = self.files.read(&name).map_or(0, |events| events.count());
+                self.spilled.lock().insert(number, count);
+            }
+        }
+        self.files.read(NAME).inspect(|mirrored| self.log.lock().load(mirrored))
     }
 
     /// Number of pending events, in memory and on disk.
@@ -60,6 +69,10 @@ impl SavedDeletions {
     /// only after it has reached another one. This blocks.
     pub fn sync(&self) -> io::Result<()> {
         let mut mirrored = self.mirrored.lock();
+        let mirrored = match &mut *mirrored {
+            Some(mirrored) => mirrored,
+            unread => unread.insert(self.load()?),
+        };
         let surplus = || self.log.lock().surplus();
         while let Some(batch) = surplus().map(Arc::new) {
             let number = self.spilled.lock().last_key_value().map_or(1, |(last, _)| last + 1);
@@ -70,7 +83,7 @@ impl SavedDeletions {
         let oldest = self.spilled.lock().keys().next().copied();
         if let Some(number) = oldest.filter(|_| self.log.lock().pending().is_empty()) {
             *mirrored = self.files.make_mirror(&format!("{NAME}.{number}"))?;
-            self.log.lock().load(&mirrored);
+            self.log.lock().load(mirrored);
             self.spilled.lock().remove(&number);
         }
         let pending = self.log.lock().pending().clone();
@@ -108,7 +121,9 @@ impl Files {
         if !self.disk.exists(&path) {
             return Ok(Arc::default());
         }
-        Ok(self.decode(&self.disk.read(&path)?).unwrap_or_else(|error| give_up(name, &error)))
+        let named = |error| io::Error::other(format!("cannot read {}: {error}", path.display()));
+        let json = self.disk.read(&path).map_err(named)?;
+        Ok(self.decode(&json).unwrap_or_else(|error| give_up(name, &error)))
     }
 
     fn decode(&self, json: &[u8]) -> io::Result<Arc<EventSet>> {
@@ -176,6 +191,25 @@ mod tests {
         let json = std::fs::read_to_string(&path).expect("reads");
         std::fs::write(&path, json.replace("[7,8]", "[3,8]")).expect("writes");
         assert_eq!(open(dir.path(), "ours").count(), 0);
+    }
+
+    #[test]
+    fn a_file_that_is_unreadable_at_the_start_is_not_overwritten() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, away) = (dir.path().join(NAME), dir.path().join("away"));
+        let with = |number| {
+            let saved = open(dir.path(), "ours");
+            saved.log.lock().observe(SHARD, &Arc::new(Numbers::of(vec![number])));
+            saved
+        };
+        with(7).sync().expect("saves");
+        std::fs::rename(&path, &away).expect("renames");
+        std::os::unix::fs::symlink(dir.path(), &path).expect("links");
+        let saved = with(9);
+        assert!(saved.sync().is_err_and(|error| error.to_string().contains(NAME)));
+        std::fs::rename(&away, &path).expect("renames");
+        saved.sync().expect("saves");
+        assert_eq!(open(dir.path(), "ours").count(), 2);
     }
 
     #[test]
