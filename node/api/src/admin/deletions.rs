@@ -38,6 +38,10 @@ pub fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(give_up))
 }
 
+/// A request to forget the same people within this time is a retry, and joins the running deletion.
+const RETRY_WITHIN_MS: i64 = 60_000;
+/// Maximum number of deletions of the same people that run at once.
+const REPEATS_MAX: usize = 8;
 /// Maximum number of people in one request.
 const PEOPLE_MAX: usize = 1_000;
 const KEEPS: &str = "What was counted stays. Sets of users keep a number for each, which leads to \
@@ -545,9 +549,22 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
         if users.len() > 1 { format!(" and {} others", users.len() - 1) } else { String::new() };
     let name =
         format!("people forgotten: {}{others}", ForgottenPerson::new(first, &identities).number());
-    if let Some(same) = running(app, caller, &name, |back| back.people == people) {
-        return Ok(same);
+    // A running deletion leaves the events that have arrived since it began.
+    let names = (2..=REPEATS_MAX).map(|repeat| format!("{name} ({repeat})"));
+    let mut free = None;
+    for name in std::iter::once(name.clone()).chain(names) {
+        let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
+        let Some(order) = known.filter(Order::is_running) else {
+            free.get_or_insert(name);
+            continue;
+        };
+        let is_same = order.back.as_ref().is_some_and(|back| back.people == people);
+        if is_same && app.now_ms() - order.began_ms < RETRY_WITHIN_MS {
+            return told(app, &order);
+        }
     }
+    let busy = "these people are being forgotten already: repeat the request when that is over";
+    let name = free.ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
     let today_ms = Grain::Day.floor(app.now_ms());
     let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {
