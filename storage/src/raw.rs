@@ -37,7 +37,7 @@ use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener, SearchProgress};
 pub use held::HeldRaw;
-pub use leaving::{Each, LeavingRaw, StoredEvent};
+pub use leaving::{Each, FILE_ARRIVALS_MS_MAX, LeavingRaw, StoredEvent};
 pub use own_retention::ExpiredEarlier;
 pub use part::BatchToStore;
 pub(crate) use part::RawPart;

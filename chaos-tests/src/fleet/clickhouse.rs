@@ -77,12 +77,14 @@ impl ClickHouse {
 
     /// Returns the settings for nodes that export to this server. They write often, so that more
     /// can go wrong.
-    pub fn settings(&self) -> [String; 4] {
+    pub fn settings(&self) -> [String; 5] {
         [
             format!("clickhouse.url=http://{}", self.address),
             "clickhouse.events=true".to_owned(),
             "clickhouse.open_every=2s".to_owned(),
             "clickhouse.compare_every=1m".to_owned(),
+            // A repair would hide it if the export skipped events.
+            "clickhouse.repair_events=0s".to_owned(),
         ]
     }
 

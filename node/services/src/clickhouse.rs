@@ -34,7 +34,7 @@ use crate::config::{ClickHouse, ConfigError};
 use crate::lake::History;
 use crate::node::metrics::{Counter, Exposition, Kind};
 use deletions::Deletions;
-use events::EventsStatus;
+use events::{EventsStatus, RepairStatus};
 
 /// How often to check for work.
 const TICK: Duration = Duration::from_millis(500);
@@ -79,6 +79,10 @@ pub struct Export {
     events: Counter,
     events_status: Mutex<EventsStatus>,
     exports_events: bool,
+    /// For how long after their arrival lost events are sent again.
+    repair_within_ms: i64,
+    repaired_events: Counter,
+    repair_status: Mutex<RepairStatus>,
     deletions: Deletions,
 }
 
@@ -119,6 +123,13 @@ impl Export {
             events: Counter::default(),
             events_status: Mutex::default(),
             exports_events: config.events,
+            repair_within_ms: config
+                .repair_events
+                .as_ms()
+                .and_then(|ms| ms.try_into().ok())
+                .unwrap_or(i64::MAX),
+            repaired_events: Counter::default(),
+            repair_status: Mutex::default(),
             target,
         })))
     }
@@ -158,6 +169,7 @@ impl Export {
             // Deletions are still due if the export of events has been turned off since.
             () = self.keep_deleting() => {}
             () = self.keep_checking_schema() => {}
+            () = self.keep_repairing() => {}
         }
     }
 
@@ -310,7 +322,8 @@ impl Export {
     /// Why ClickHouse is behind, for `/health`. Empty if it is not.
     pub fn warnings(&self) -> Vec<String> {
         let events = self.events_status.lock().warning.clone();
-        [self.rollup_warning(), events, self.schema_warning()]
+        let repair = self.repair_status.lock().warning.clone();
+        [self.rollup_warning(), events, repair, self.schema_warning()]
             .into_iter()
             .flatten()
             .chain(self.deletion_warnings())
@@ -344,9 +357,11 @@ impl Export {
         use Kind::{Counter, Gauge};
         let (status, progress) = (self.status(), self.progress_now());
         let events = self.events_status.lock().clone();
+        let repair = self.repair_status.lock().clone();
         let is_up = status.failure.is_none()
             && status.unreadable.is_none()
             && events.warning.is_none()
+            && repair.warning.is_none()
             && self.schema_warning().is_none()
             && self.deletion_warnings().is_empty();
         out.single(
@@ -399,6 +414,18 @@ impl Export {
             Gauge,
             help,
             unix_s(progress.compared_ms),
+        );
+        out.single(
+            "tallymesh_clickhouse_events_compared_timestamp_seconds",
+            Gauge,
+            "When a comparison last found no raw events missing; 0 if none has since the start.",
+            unix_s(repair.complete_ms),
+        );
+        out.single(
+            "tallymesh_clickhouse_repaired_events_total",
+            Counter,
+            "Raw events that were missing in ClickHouse and were sent again.",
+            self.repaired_events.get() as f64,
         );
         out.single(
             "tallymesh_clickhouse_comparison_left",
@@ -457,5 +484,5 @@ fn set_back(shard: ShardId, position: &str) -> Failure {
          clickhouse take-over` replaces the newer rows. Or this is a copy of a cluster that still \
          runs: then give it a database of its own (clickhouse.database)"
     );
-    Failure { passes: false, code: None, text }
+    Failure::lasting(text)
 }

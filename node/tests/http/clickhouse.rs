@@ -4,6 +4,8 @@
 mod deletions;
 #[cfg(feature = "lake")]
 mod history;
+#[cfg(feature = "lake")]
+mod repair;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -21,6 +21,8 @@ from fleet import Fleet
 
 CASES = {}
 TWO_BY_TWO = [[0, 1], [2, 3]]
+# Repairs are off elsewhere, because they would hide it if the export skipped events.
+REPAIRS = dict(repair_events="1d", compare_every="1m")
 
 
 def case(shards):
@@ -36,6 +38,7 @@ class Export:
 
     def options(self, **settings):
         defaults = dict(url=self.cluster.url(0), cluster="test", events="true", open_every="5s")
+        defaults["repair_events"] = "0s"
         return [f"--set=clickhouse.{name}={to}" for name, to in (defaults | settings).items() if to]
 
     def start(self, nodes=1, **settings):
@@ -65,6 +68,18 @@ class Export:
 
     def until_warning(self, part):
         until(f"a warning with `{part}`", lambda: any(part in text for text in self.warnings()))
+
+    def metric(self, name):
+        """The values of `tallymesh_clickhouse_<name>` on all nodes."""
+        line = re.compile(rf"^tallymesh_clickhouse_{name} (.*)", re.MULTILINE)
+        return [float(line.search(text)[1]) for text in self.get("/metrics")]
+
+    def check_repaired(self, events):
+        """Waits for a comparison on every node, and checks how many events were sent again."""
+        now = time.time()
+        until("a comparison", lambda: min(self.metric("events_compared_timestamp_seconds")) > now)
+        repaired = sum(self.metric("repaired_events_total"))
+        assert repaired == events, f"{repaired} events were sent again, not {events}"
 
     def send(self):
         events = [
@@ -269,6 +284,13 @@ def database_dropped(cluster, export):
     export.send()
 
 
+@case([[0]])
+def database_dropped_while_no_events_arrive(cluster, export):
+    export.start(compare_every="1m")
+    export.check_settled()
+    cluster.ask(0, "DROP DATABASE analytics ON CLUSTER test SYNC")
+
+
 @case([[1], [2]])
 def replica_added(cluster, export):
     export.start(url=cluster.url(1))
@@ -319,23 +341,92 @@ def single_server_becomes_a_cluster(cluster, export):
     cluster.ask(0, "RENAME DATABASE analytics TO before")
 
 
-@case([[0], [1]])
-def least_rights(cluster, export):
-    """The node's user has the rights that ../README.md names. Commands go to the second shard."""
-    export.command("migrate", url=cluster.url(1))
+def create_user(cluster, *more_rights):
+    """Creates the user `node` with the rights that ../README.md asks for."""
     cluster.ask(0, "CREATE USER node ON CLUSTER test")
     for rights in [
         "SELECT, INSERT ON analytics.*",
         "ALTER DELETE, ALTER UPDATE(_row_exists) ON analytics.events",
         "SELECT ON system.mutations",
         "SELECT ON system.clusters",
+        *more_rights,
     ]:
         cluster.ask(0, f"GRANT ON CLUSTER test {rights} TO node")
-    export.start(user="node")
+
+
+@case([[0], [1]])
+def least_rights(cluster, export):
+    """Commands go to the second shard."""
+    export.command("migrate", url=cluster.url(1))
+    create_user(cluster)
+    export.start(user="node", **REPAIRS)
     export.check()
     assert "replace those in" in export.command("take-over", url=cluster.url(1))
     export.restart()
     export.delete()
+    export.check_repaired(0)
+
+
+@case([[0]])
+def replica_added_that_the_node_may_not_fill(cluster, export):
+    export.command("migrate")
+    cluster.reshape([[0, 1]])
+    create_user(cluster, "REMOTE ON *.*", "SELECT ON system.replicas")
+    export.start(user="node")
+    export.until_warning("run `tallymesh clickhouse migrate`")
+    export.command("migrate")
+
+
+@case([[0], [1]])
+def one_shard_loses_its_events(cluster, export):
+    export.start(nodes=3, **REPAIRS)
+    export.delete()
+    export.check_settled()
+    lost = int(cluster.ask(1, "SELECT count() FROM analytics.events FINAL"))
+    cluster.ask(1, "TRUNCATE TABLE analytics.events")
+    some = "FROM analytics.events WHERE number % 7 = 1"
+    lost += int(cluster.ask(0, f"SELECT uniqExact(event_id) {some}"))
+    cluster.ask(0, f"DELETE {some}")
+    export.check()
+    export.check_repaired(lost)
+    # The next leaders repair what a dead node has sent.
+    export.fleet.kill(2)
+    cluster.ask(0, "TRUNCATE TABLE analytics.events ON CLUSTER test")
+    export.check()
+    export.fleet.start(2)
+
+
+@case([[0, 1]])
+def disk_lost_before_the_other_replica_has_fetched(cluster, export):
+    """Nothing is sent again while the rows may still arrive."""
+    export.start()
+    export.check()
+    cluster.ask(1, "SYSTEM STOP FETCHES analytics.events")
+    export.send()
+    export.check(0)
+    sent = "SELECT sum(version) FROM analytics.tallymesh_events FINAL"
+    until("the checkpoints", lambda: cluster.ask(1, sent), str(export.sent))
+    export.fleet.stop()
+    export.start(url=cluster.url(1), **REPAIRS)
+    export.until_warning("a replica is behind")
+    assert export.metric("repaired_events_total") == [0]
+    cluster.wipe(0)
+    until("the end of its session", lambda: cluster.ask(1, "SYSTEM DROP REPLICA '127.0.0.1'"), "")
+    cluster.ask(1, "SYSTEM START FETCHES analytics.events")
+    cluster.start(0)
+    export.check()
+    export.check_repaired(1_000)
+
+
+@case([[0]])
+def row_policy_hides_events(cluster, export):
+    export.start(**REPAIRS)
+    export.check()
+    cluster.ask(0, "CREATE ROW POLICY hide ON analytics.events USING user_id != 'u1' TO ALL")
+    until("a repair", lambda: export.metric("repaired_events_total") != [0])
+    export.until_warning("20 are still missing")
+    cluster.ask(0, "DROP ROW POLICY hide ON analytics.events")
+    export.check_repaired(2 * 20)
 
 
 @case([[0, 1]])

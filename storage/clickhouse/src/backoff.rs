@@ -16,6 +16,8 @@ impl Backoff {
     pub const EVENTS: Self = Self { first_ms: 1_000, max_ms: 60_000 };
     /// For deletions. Each attempt may read the whole table.
     pub const DELETIONS: Self = Self { first_ms: 2_000, max_ms: 300_000 };
+    /// For comparisons of raw events. Each attempt may read many history files.
+    pub const REPAIR: Self = Self { first_ms: 30_000, max_ms: 3_600_000 };
     /// For checks of the tables in a cluster.
     pub const SCHEMA: Self = Self { first_ms: 30_000, max_ms: 300_000 };
     /// For history files. A bucket may be back in seconds, while an archived file takes hours and a

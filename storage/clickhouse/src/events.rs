@@ -1,8 +1,10 @@
 //! Encodes rows of the events table in ClickHouse's RowBinary format. [`cursor`] knows which events
-//! have been sent, and [`deletions`] which have to be deleted again.
+//! have been sent, [`deletions`] which have to be deleted again, and [`holes`] which went missing.
 
 pub mod cursor;
 pub mod deletions;
+pub mod holes;
+pub mod ttl;
 
 use std::ops::RangeInclusive;
 
@@ -19,7 +21,7 @@ pub(crate) const EVENT_COLUMNS: &str = "tenant, event, time, received, event_id,
                                         country_code, value, weight, schema_version, properties, \
                                         properties_omitted, shard, number, version";
 /// The range of ClickHouse's `DateTime64`, UTC milliseconds: 1900 to 2299.
-const TIMES_MS: RangeInclusive<i64> = -2_208_988_800_000..=10_413_791_999_999;
+pub(crate) const TIMES_MS: RangeInclusive<i64> = -2_208_988_800_000..=10_413_791_999_999;
 
 /// An event together with its metadata.
 pub struct EventRow<'a> {

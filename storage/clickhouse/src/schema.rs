@@ -12,7 +12,7 @@ const REPLICATED_ENGINE: &str = "ENGINE = ReplicatedReplacingMergeTree(";
 /// `{uuid}`, `{shard}` and `{replica}` are macros of ClickHouse.
 const KEEPER_ARGUMENTS: &str = "'/clickhouse/tables/{uuid}/{shard}', '{replica}', ";
 /// Suffix of the table that reads all shards of a cluster.
-const ALL_SHARDS: &str = "_all";
+pub(crate) const ALL_SHARDS: &str = "_all";
 
 /// A schema migration. Its statements are idempotent.
 #[derive(Clone, Copy, Debug)]

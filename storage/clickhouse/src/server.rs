@@ -1,6 +1,7 @@
 //! Client for a ClickHouse server over HTTP, and the interpretation of its errors.
 
 mod check;
+mod count;
 mod delete;
 mod erase;
 mod layout;
@@ -18,6 +19,7 @@ use crate::events::{EVENT_COLUMNS, EVENTS};
 use crate::rows::COLUMNS;
 use crate::schema::Place;
 pub use check::{Hosts, OLDEST_VERSION};
+pub use count::Scopes;
 pub use erase::Erasure;
 pub use migrate::Step;
 pub use owner::{Checkpoints, Progress};
@@ -39,8 +41,11 @@ const SETTINGS: &[(&str, &str)] = &[
     // An answer is complete and current, or an error. Rows that it missed would never be deleted.
     ("apply_deleted_mask", "1"),
     ("distinct_overflow_mode", "throw"),
+    ("distributed_group_by_no_merge", "0"),
+    ("extremes", "0"),
     ("group_by_overflow_mode", "throw"),
     ("limit", "0"),
+    ("offset", "0"),
     ("read_overflow_mode", "throw"),
     ("read_overflow_mode_leaf", "throw"),
     ("result_overflow_mode", "throw"),
@@ -59,6 +64,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("data_type_default_nullable", "0"),
     ("output_format_json_quote_64bit_floats", "0"),
     ("output_format_json_quote_64bit_integers", "0"),
+    ("prefer_column_name_to_alias", "0"),
 ];
 
 /// Error codes that are temporary: too busy, timed out, not reachable, read-only, too many parts,
@@ -91,7 +97,13 @@ pub struct Failure {
 }
 
 impl Failure {
-    fn lasting(text: impl Into<String>) -> Self {
+    /// A failure of ours that may go away by itself.
+    pub fn passing(text: impl Into<String>) -> Self {
+        Self { passes: true, code: None, text: text.into() }
+    }
+
+    /// A failure of ours that needs somebody's help.
+    pub fn lasting(text: impl Into<String>) -> Self {
         Self { passes: false, code: None, text: text.into() }
     }
 

@@ -1,6 +1,7 @@
 //! Tests with a real ClickHouse server.
 
 mod deletions;
+mod holes;
 mod profiles;
 
 use bytes::Bytes;

@@ -8,7 +8,7 @@ use tallymesh_protocol::event::raw::{RawRow, RawSection};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
-use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 use tallymesh_protocol::weight::Weight;
 
 use super::file_format::directory;
@@ -26,6 +26,9 @@ const TOGETHER_MS_MAX: i64 = HOUR_MS;
 /// Maximum time in which the events of one move arrived, in milliseconds. With few events, a single
 /// file spans weeks, and its first events would stay in the open tables for that long after expiry.
 const ARRIVED_WITHIN_MS_MAX: i64 = 24 * HOUR_MS;
+/// Maximum time in which the events of one history file arrived, in milliseconds. It is longer than
+/// for a move, because the small files of up to a day are merged.
+pub const FILE_ARRIVALS_MS_MAX: i64 = ARRIVED_WITHIN_MS_MAX + DAY_MS;
 /// To make larger history files, 1/N of the limit is moved early, where N is this value.
 const EARLY_SHARE: u64 = 8;
 

@@ -51,6 +51,21 @@ impl RawSince {
         self.from
     }
 
+    /// Events that arrived before this time have expired, UTC milliseconds.
+    pub fn gone_ms(&self) -> i64 {
+        self.gone_ms
+    }
+
+    /// A lower bound on the times of the events that arrived at `arrived_ms` or later, UTC
+    /// milliseconds. `None` if there are none.
+    pub fn earliest_ms(&self, arrived_ms: i64) -> Option<i64> {
+        let left = self.left.iter().map(|kept| (kept.file.arrived_ms, kept.file.from_ms));
+        let files = self.files.iter().map(|of| (Some(of.entry.arrived_ms), of.entry.from_ms));
+        let recent = self.recent.iter().map(|part| (Some(part.arrived_ms), part.from_ms));
+        let all = left.chain(files).chain(recent);
+        all.filter(|(last_ms, _)| *last_ms >= Some(arrived_ms)).map(|(_, from_ms)| from_ms).min()
+    }
+
     /// Whether queries still find an event. Files hold deleted and expired ones for a while.
     pub fn is_kept(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
         !(self.taken.has(raw.number)

@@ -6,7 +6,7 @@ use tallymesh_clickhouse::server::Target;
 
 use crate::ConfigError;
 use crate::faults::{between, invalid};
-use crate::units::Period;
+use crate::units::{Keep, Period};
 
 /// A larger file is not a password file, and must have been named by mistake.
 const PASSWORD_BYTES_MAX: usize = 4 << 10;
@@ -33,6 +33,8 @@ pub struct ClickHouse {
     pub open_every: Period,
     /// How often everything in ClickHouse is compared with the cluster's counts.
     pub compare_every: Period,
+    /// For how long after their arrival raw events are sent again if ClickHouse loses them.
+    pub repair_events: Keep,
 }
 
 impl Default for ClickHouse {
@@ -47,6 +49,7 @@ impl Default for ClickHouse {
             events: false,
             open_every: Period::minutes(5),
             compare_every: Period::hours(1),
+            repair_events: Keep::For(Period::days(30)),
         }
     }
 }

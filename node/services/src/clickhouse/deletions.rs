@@ -21,7 +21,8 @@ use saved::SavedDeletions;
 pub(super) struct Deletions {
     saved: Arc<SavedDeletions>,
     /// Lets erasures and deletions by number take turns. One often leaves the other nothing to do.
-    turn: tokio::sync::Mutex<()>,
+    /// Repairs take a turn too, so that they never undo a deletion.
+    pub turn: tokio::sync::Mutex<()>,
     saving: Task,
     erasing: Task,
     deleting: Task,
@@ -91,7 +92,7 @@ impl Export {
     async fn save_pending(&self) -> Result<(), Failure> {
         let saved = self.deletions.saved.clone();
         let synced = async { tokio::task::spawn_blocking(move || saved.sync()).await? };
-        synced.await.map_err(|error| Failure { passes: true, code: None, text: error.to_string() })
+        synced.await.map_err(|error| Failure::passing(error.to_string()))
     }
 
     async fn repeat<F>(&self, task: &Task, what: &str, attempt: impl Fn() -> F)
@@ -110,7 +111,10 @@ impl Export {
                         tracing::warn!(%error, "cannot {what} in ClickHouse");
                     }
                     failures += 1;
-                    self.forget_after(&error).await;
+                    // Preparing again needs all servers, and does not grant a right.
+                    if !error.lacks_right() {
+                        self.forget_after(&error).await;
+                    }
                 }
             }
         }
@@ -118,10 +122,10 @@ impl Export {
 
     /// Returns the servers, unless their rows are newer than this cluster's log: a copy of a cluster
     /// must not delete the rows of the original.
-    async fn own_replicas(&self) -> Result<Arc<Replicas>, Failure> {
+    pub(super) async fn own_replicas(&self) -> Result<Arc<Replicas>, Failure> {
         if self.progress(self.led()).await?.is_empty() {
             let text = "this node deletes them once it leads a shard".to_owned();
-            return Err(Failure { passes: true, code: None, text });
+            return Err(Failure::passing(text));
         }
         self.prepare().await
     }

@@ -4,24 +4,26 @@
 //!
 //! Each round sends the new events of every shard, and a few of the history files that its
 //! [`Cursor`] asks for. So neither years of history nor an unreadable file hold up new events.
+//!
+//! What ClickHouse loses afterwards is found by [`repair`].
 
 mod batch;
+mod repair;
+mod resend;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use tallymesh_clickhouse::backoff::Backoff;
-use tallymesh_clickhouse::events::EVENTS;
 use tallymesh_clickhouse::events::cursor::{Checkpoint, Cursor};
 use tallymesh_clickhouse::rows::epoch_of;
 use tallymesh_clickhouse::server::{Checkpoints, Failure, Replicas};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::Unread;
-use tallymesh_storage::raw::{OpenRaw, RawSince};
+use tallymesh_storage::raw::{OpenRaw, RawEvent, RawSince};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 use tallymesh_supervision::Context;
@@ -29,10 +31,14 @@ use tokio::time::{Instant, timeout_at};
 
 use super::read::look;
 use super::{Export, set_back};
-use batch::{Batch, Source};
+use batch::{Batch, Choice, Source};
+pub(super) use repair::RepairStatus;
 
 /// Interval between inserts, which combine all shards. A round waits as long for history files.
 const SEND_EVERY: Duration = Duration::from_secs(2);
+/// Maximum age of the checkpoints read from ClickHouse. Without new events, nothing else would show
+/// that its tables were dropped or restored.
+const RELOAD_EVERY: Duration = Duration::from_secs(60);
 /// Rows are inserted when they reach this size.
 const INSERT_BYTES: usize = 16 << 20;
 /// Maximum number of history files that are queued for reading. Only a few are open at a time.
@@ -62,6 +68,7 @@ struct Sender {
     saved: Checkpoints,
     /// Whether they have to be read again, because the tables may have been emptied or restored.
     doubts_saved: bool,
+    saved_at: Instant,
     /// The epoch that the checkpoints refer to.
     epoch: u32,
     /// Files that are being fetched. A download may take many rounds.
@@ -108,6 +115,7 @@ impl Sender {
             cursors: BTreeMap::new(),
             saved: Checkpoints::default(),
             doubts_saved: true,
+            saved_at: Instant::now(),
             epoch: 0,
             queue: None,
             damage: None,
@@ -175,6 +183,7 @@ impl Sender {
 
     async fn connect(&mut self, led: &[ShardId]) -> Result<Arc<Replicas>, Failure> {
         let replicas = self.export.prepare().await?;
+        self.doubts_saved |= self.saved_at.elapsed() >= RELOAD_EVERY;
         if self.doubts_saved || self.epoch != self.export.epoch() || led.len() > self.cursors.len()
         {
             self.load_checkpoints(&replicas, led).await?;
@@ -221,7 +230,7 @@ impl Sender {
                 self.cursors.insert(*shard, Cursor::at(there.cloned().unwrap_or_default()));
             }
         }
-        (self.saved, self.doubts_saved) = (saved, false);
+        (self.saved, self.doubts_saved, self.saved_at) = (saved, false, Instant::now());
         Ok(())
     }
 
@@ -240,6 +249,7 @@ impl Sender {
             let cluster_id = self.export.router.cluster_id();
             replicas.on_first(|one| one.save_checkpoints(cluster_id, self.epoch, &changed)).await?;
             saved.by_shard.extend(changed.by_shard);
+            self.saved_at = Instant::now();
         }
         Ok(())
     }
@@ -300,8 +310,11 @@ impl Sender {
                 continue;
             }
             let gap = cursor.checkpoint().gap.clone();
+            let in_gap = move |_: &str, raw: &RawEvent<'_>| {
+                if gap.contains(&raw.number) { Choice::Send } else { Choice::Skip }
+            };
             let added = match opened {
-                Ok(open) => batch.add_file(shard, &pinned.events, &kept.file, open, gap).await,
+                Ok(open) => batch.add_file(shard, &pinned.events, &kept.file, open, in_gap).await,
                 Err(unread) => Err(unread.why),
             };
             if let Err(why) = added {
@@ -313,13 +326,10 @@ impl Sender {
 
     /// Inserts and empties a batch. Only then do the cursors advance.
     async fn insert(&mut self, replicas: &Replicas, batch: &mut Batch) -> Result<(), Failure> {
-        let batch = batch.take();
-        for (place, body) in batch.bodies {
-            self.export.bytes.add(body.len() as u64);
-            replicas.insert(place, EVENTS, Bytes::from(body)).await?;
-        }
-        self.export.events.add(batch.events);
-        for (shard, source) in batch.sources {
+        let events = batch.numbers.len() as u64;
+        let sources = batch.take().insert(&self.export, replicas).await?;
+        self.export.events.add(events);
+        for (shard, source) in sources {
             let cursor = self.cursors.entry(shard).or_default();
             match source {
                 Source::NewEvents { end, complete_at } => cursor.events_sent(end, complete_at),

@@ -107,7 +107,7 @@ impl Export {
              and the order of its shards, add new ones at the end, and do not move rows between them",
             at + 1
         );
-        Err(Failure { passes: false, code: None, text })
+        Err(Failure::lasting(text))
     }
 
     /// Makes the cluster agree on how rows are spread over the shards of ClickHouse.

@@ -2,7 +2,7 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
@@ -21,7 +21,8 @@ use super::days::LeftOut;
 use super::uncounted::note_replayed;
 use crate::documents::replays::KIND;
 
-/// Maximum number of finished deletions to keep per tenant. The audit log lists all of them.
+/// Maximum number of successful deletions to keep per tenant, and of failed ones besides. The audit
+/// log lists all of them.
 const BACK_KEPT_MAX: usize = 50;
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
@@ -120,6 +121,41 @@ impl ForgottenPerson {
     }
 }
 
+/// The people in all remembered requests to forget somebody, including running and failed ones.
+pub struct ForgottenPeople {
+    /// For each tenant and hash of an id, when the last request for it ended, UTC milliseconds.
+    by_tenant: HashMap<String, (IdentityKeys, HashMap<u64, i64>)>,
+}
+
+impl ForgottenPeople {
+    /// Reads them after catching up with every change that the cluster has committed.
+    ///
+    /// # Errors
+    /// The metadata group has no majority.
+    pub async fn by_now(router: &ShardRouter) -> Result<Self, String> {
+        catch_up(router).await?;
+        let (agreed, mut by_tenant) = (router.agreed(), HashMap::new());
+        for (tenant, order) in everywhere(agreed.state()) {
+            let Some((back, keys)) = order.back.zip(agreed.identities(&tenant)) else { continue };
+            let (_, hashes) =
+                by_tenant.entry(tenant.as_str().to_owned()).or_insert((keys, HashMap::new()));
+            for hash in back.people.iter().flat_map(|person| [person.0, person.1]) {
+                let until_ms = hashes.entry(hash).or_insert(i64::MIN);
+                *until_ms = order.ended_ms.unwrap_or(i64::MAX).max(*until_ms);
+            }
+        }
+        Ok(Self { by_tenant })
+    }
+
+    /// Whether an event is one of theirs, and arrived before their request ended.
+    pub fn have_sent(&self, tenant: &str, event: &Event<'_>, received_ms: i64) -> bool {
+        let Some((keys, hashes)) = self.by_tenant.get(tenant) else { return false };
+        let user = event.user_id.as_deref().map(|id| keys.user(id));
+        let anonymous = event.anonymous_id.as_deref().map(|id| keys.anonymous(id));
+        [user, anonymous].iter().flatten().any(|hash| hashes.get(hash) >= Some(&received_ms))
+    }
+}
+
 impl Order {
     /// The metrics to recompute.
     pub fn metrics(&self, tenant: &Tenant) -> Vec<OfMetric> {
@@ -177,14 +213,16 @@ pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
         .collect()
 }
 
+fn everywhere(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
+    state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
+        Some((tenant.clone(), serde_json::from_str(&document.newest.body).ok()?))
+    })
+}
+
 /// Unfinished orders, oldest first.
 pub fn running(state: &MetaState) -> Vec<(Tenant, Order)> {
-    let orders = state.documents.everywhere(KIND);
-    let orders = orders.filter_map(|(tenant, _, document)| {
-        Some((tenant.clone(), serde_json::from_str::<Order>(&document.newest.body).ok()?))
-    });
     let mut running: Vec<(Tenant, Order)> =
-        orders.filter(|(_, order)| order.is_running()).collect();
+        everywhere(state).filter(|(_, order)| order.is_running()).collect();
     running.sort_by_key(|(_, order)| (order.began_ms, order.number));
     running
 }
@@ -194,10 +232,15 @@ pub fn running(state: &MetaState) -> Vec<(Tenant, Order)> {
 /// # Errors
 /// Fails if the metadata group has no majority.
 pub async fn running_by_now(router: &ShardRouter) -> Result<Vec<(Tenant, Order)>, String> {
+    catch_up(router).await?;
+    Ok(running(router.agreed().state()))
+}
+
+async fn catch_up(router: &ShardRouter) -> Result<(), String> {
     // Propose a no-op: the deletion of a document that cannot exist. Once it is committed, this
     // node has seen all earlier changes.
     router.decide(command(&Tenant::default(), 0, "", None, router.clock().wall_ms())?).await?;
-    Ok(running(router.agreed().state()))
+    Ok(())
 }
 
 /// Restarts all orders that were unfinished at `since_ms`, in a restored backup. The shards were
@@ -299,7 +342,10 @@ async fn forget_oldest(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
         .filter(|order| order.back.is_some() && !order.is_running())
         .collect();
     over.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
-    for order in over.into_iter().skip(BACK_KEPT_MAX) {
+    // Only its order says that the events of a failed deletion must not be exported again.
+    let (failed, done): (Vec<_>, Vec<_>) = over.iter().partition(|order| order.failure.is_some());
+    let oldest = failed.into_iter().skip(BACK_KEPT_MAX).chain(done.into_iter().skip(BACK_KEPT_MAX));
+    for order in oldest {
         let Some((version, _)) =
             read(router.agreed().state(), tenant.as_str(), &order.definition.name)
         else {

@@ -61,10 +61,7 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
     };
     node.restart_with(few_stay).await;
     node.until("tallymesh_shard_raw_bytes", |bytes| bytes == 0.0).await;
-    let with = |config: &mut Config| {
-        (config.clickhouse.url, config.clickhouse.events) = (clickhouse.url(), true)
-    };
-    node.restart_with(with).await;
+    node.restart_with(with_events(clickhouse.url())).await;
     let until = async |sent: i64| {
         let sql = "SELECT count(), uniqExact(event_id), sum(toUInt64(event_id)), \
                    uniqExact(user_id), countIf(event_name = 'buy'), \
@@ -110,7 +107,7 @@ async fn events_themselves_are_there_where_they_are_wanted_and_each_once() {
 }
 
 /// Moves all of a node's events and windows to its store.
-async fn move_to_store(node: &mut TestNode) {
+pub(super) async fn move_to_store(node: &mut TestNode) {
     let url = node.dir().join("store").display().to_string();
     node.restart_with(|config| {
         (config.lake.url, config.lake.hot, config.lake.raw) = (url, ByteSize(0), ByteSize(0));
@@ -122,7 +119,7 @@ async fn move_to_store(node: &mut TestNode) {
 }
 
 /// Renames the stored files whose path contains `part`. Returns their former paths.
-fn hide(node: &TestNode, part: &str) -> Vec<PathBuf> {
+pub(super) fn hide(node: &TestNode, part: &str) -> Vec<PathBuf> {
     let mut found = files(&node.dir().join("store"));
     found.retain(|path| path.to_string_lossy().contains(part));
     assert!(!found.is_empty(), "no file of {part}");
@@ -132,14 +129,18 @@ fn hide(node: &TestNode, part: &str) -> Vec<PathBuf> {
     found
 }
 
-fn bring_back(hidden: &[PathBuf]) {
+pub(super) fn bring_back(hidden: &[PathBuf]) {
     for path in hidden {
         std::fs::rename(path.with_extension("away"), path).expect("renames");
     }
 }
 
 pub(super) fn with_events(url: String) -> impl FnOnce(&mut Config) {
-    |config| (config.clickhouse.url, config.clickhouse.events) = (url, true)
+    |config| {
+        (config.clickhouse.url, config.clickhouse.events) = (url, true);
+        // A repair would hide it if the export skipped events.
+        config.clickhouse.repair_events = Keep::For(Period::ms(0));
+    }
 }
 
 pub(super) const EVENTS: &str = "SELECT count() FROM analytics.events FINAL";
@@ -171,8 +172,12 @@ async fn send_old(node: &TestNode, from: i64, to: i64) {
 }
 
 /// A stopped node whose store has 700 events of January 2026, and 100 of March 2024.
-async fn with_two_months() -> TestNode {
-    let mut node = TestNode::start_with(crowded).await;
+pub(super) async fn with_two_months() -> TestNode {
+    with_two_months_on(Machine::this_one()).await
+}
+
+pub(super) async fn with_two_months_on(machine: Machine) -> TestNode {
+    let mut node = TestNode::start_on(machine, crowded).await;
     assert!(node.post_ndjson(events(0, 700)).await.is_ok());
     send_old(&node, 700, 800).await;
     move_to_store(&mut node).await;

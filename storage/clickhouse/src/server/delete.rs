@@ -73,7 +73,7 @@ impl Server {
         self.wait_for_mutations(&tag).await?;
         if self.has_events_where(condition).await? {
             let text = "rows are left after a deletion; see system.mutations".to_owned();
-            return Err(Failure { passes: true, code: None, text });
+            return Err(Failure::passing(text));
         }
         Ok(())
     }
@@ -100,7 +100,7 @@ impl Server {
             }
             if began.elapsed() >= SCAN_TIMEOUT {
                 let text = format!("{id} in system.mutations has not finished yet");
-                return Err(Failure { passes: true, code: None, text });
+                return Err(Failure::passing(text));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -125,7 +125,7 @@ impl Server {
         Ok(!self.ask::<(u8,)>(&format!("SELECT 1 FROM {rows} LIMIT 1")).await?.is_empty())
     }
 
-    fn for_scans(&self) -> Self {
+    pub(super) fn for_scans(&self) -> Self {
         Self { timeout: SCAN_TIMEOUT, ..self.clone() }
     }
 }

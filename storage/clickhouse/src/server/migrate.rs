@@ -90,6 +90,10 @@ impl Server {
             return Err(failure);
         }
         match self.lacking().await?.as_slice() {
+            [] if failure.lacks_right() && self.pending().await.is_ok_and(|of| !of.is_empty()) => {
+                let text = "this user may not create them; run `tallymesh clickhouse migrate`";
+                Ok(Some(Failure::lasting(text)))
+            }
             // The other servers could not be checked, and nothing is known to be missing.
             [] if failure.lacks_right() || failure.passes => Ok(None),
             lacking if lacking.iter().all(|step| step.is_optional) => Ok(Some(failure)),

@@ -21,7 +21,7 @@ async fn mutations(server: &Server) -> u64 {
     one::<(u64,)>(server, "SELECT count() FROM system.mutations").await.0
 }
 
-async fn start_with(dir: &tempfile::TempDir, insert: &str) -> (TestServer, Server) {
+pub(super) async fn start_with(dir: &tempfile::TempDir, insert: &str) -> (TestServer, Server) {
     let clickhouse = TestServer::start(dir.path()).await;
     let server = Server::new(&clickhouse.target("analytics"));
     server.migrate().await.expect("the tables are created");

@@ -27,9 +27,11 @@ async fn a_profile_changes_neither_answers_nor_deletions() {
         ("aggregate_functions_null_for_empty", "1"),
         ("apply_deleted_mask", "0"),
         ("data_type_default_nullable", "1"),
+        ("extremes", "1"),
         ("force_index_by_date", "1"),
         ("force_primary_key", "1"),
         ("limit", "2"),
+        ("offset", "1"),
         ("output_format_json_quote_64bit_floats", "1"),
         ("use_query_cache", "1"),
     ];

@@ -146,10 +146,9 @@ impl Export {
                 continue;
             }
             for name in names {
-                let undecided = |text| Failure { passes: true, code: None, text };
                 self.set_erasure(tenant, name, None, self.clock.wall_ms())
                     .await
-                    .map_err(undecided)?;
+                    .map_err(Failure::passing)?;
             }
         }
         result

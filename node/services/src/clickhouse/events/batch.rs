@@ -1,16 +1,19 @@
 //! Reads raw events, and encodes them as the rows of one insert.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 
-use tallymesh_clickhouse::events::EventRow;
+use bytes::Bytes;
+use tallymesh_clickhouse::events::{EVENTS, EventRow};
 use tallymesh_clickhouse::rows::version;
+use tallymesh_clickhouse::server::{Failure, Replicas};
 use tallymesh_cluster::meta::clickhouse::Spreads;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::raw::{OpenRaw, RawEvent, RawSince};
 use tallymesh_storage::windows::ScanStopped;
+
+use crate::clickhouse::Export;
 
 /// Maximum amount of new events to read from a shard per round, in bytes.
 const READ_BYTES: u64 = 8 << 20;
@@ -21,18 +24,36 @@ pub enum Source {
     File(String),
 }
 
+/// What to do with an event that has been read.
+pub enum Choice {
+    Send,
+    /// Leave it out, but note its number.
+    Withhold,
+    Skip,
+}
+
 pub struct Batch {
     /// Encoded rows, by the ClickHouse shard that they go to.
-    pub bodies: BTreeMap<usize, Vec<u8>>,
-    pub events: u64,
-    pub sources: Vec<(ShardId, Source)>,
+    bodies: BTreeMap<usize, Vec<u8>>,
+    /// The number of each event.
+    pub numbers: Vec<u64>,
+    /// The numbers of the events that were withheld, or are no longer kept.
+    pub withheld: Vec<u64>,
+    sources: Vec<(ShardId, Source)>,
     spreads: Spreads,
     epoch: u32,
 }
 
 impl Batch {
     pub fn new(spreads: Spreads, epoch: u32) -> Self {
-        Self { bodies: BTreeMap::new(), events: 0, sources: Vec::new(), spreads, epoch }
+        Self {
+            bodies: BTreeMap::new(),
+            numbers: Vec::new(),
+            withheld: Vec::new(),
+            sources: Vec::new(),
+            spreads,
+            epoch,
+        }
     }
 
     /// Returns this batch, and leaves an empty one.
@@ -44,7 +65,20 @@ impl Batch {
         self.bodies.values().map(Vec::len).sum()
     }
 
-    /// Adds events that are not in history files. Returns whether there are more.
+    /// Inserts the rows, and returns where they were read.
+    pub async fn insert(
+        self,
+        export: &Export,
+        replicas: &Replicas,
+    ) -> Result<Vec<(ShardId, Source)>, Failure> {
+        for (place, body) in self.bodies {
+            export.bytes.add(body.len() as u64);
+            replicas.insert(place, EVENTS, Bytes::from(body)).await?;
+        }
+        Ok(self.sources)
+    }
+
+    /// Adds the next new events. Returns whether there are more.
     pub async fn add_new_events(
         &mut self,
         shard: ShardId,
@@ -54,35 +88,42 @@ impl Batch {
         if events.first() == events.next {
             return Ok(false);
         }
-        let pinned = events.clone();
-        let read = self.add_all_or_none(move |rows| {
-            pinned.read(READ_BYTES, &mut |key, raw| {
-                rows.add(shard, &pinned, key.tenant, raw);
-                Ok(())
-            })
-        });
-        let damaged = || format!("events of shard {shard} are damaged on this node's disk");
-        let end = read.await.ok_or_else(damaged)?;
+        let end = self.add_held_events(shard, events, |_, _| Choice::Send).await?;
         let complete_at = (end == events.next).then_some(applied_index);
         self.sources.push((shard, Source::NewEvents { end, complete_at }));
         Ok(complete_at.is_none())
     }
 
-    /// Adds the events of a history file that have these numbers.
+    /// Adds chosen events that are not in history files. Returns the number to continue from.
+    pub async fn add_held_events(
+        &mut self,
+        shard: ShardId,
+        events: &Arc<RawSince>,
+        choose: impl Fn(&str, &RawEvent<'_>) -> Choice + Send + 'static,
+    ) -> Result<u64, String> {
+        let pinned = events.clone();
+        let read = self.add_all_or_none(move |rows| {
+            pinned.read(READ_BYTES, &mut |key, raw| {
+                rows.add(shard, &pinned, key.tenant, raw, choose(key.tenant, raw));
+                Ok(())
+            })
+        });
+        read.await.ok_or_else(|| format!("events of shard {shard} are damaged on this node's disk"))
+    }
+
+    /// Adds the chosen events of a history file.
     pub async fn add_file(
         &mut self,
         shard: ShardId,
         events: &Arc<RawSince>,
         file: &HistoryFile,
         open: Arc<dyn OpenRaw>,
-        numbers: Range<u64>,
+        choose: impl Fn(&str, &RawEvent<'_>) -> Choice + Send + 'static,
     ) -> Result<(), String> {
         let (pinned, tenant) = (events.clone(), file.tenant.clone());
         let read = self.add_all_or_none(move |rows| {
             open.read(i64::MIN..i64::MAX, &|_| true, &mut |raw| {
-                if numbers.contains(&raw.number) {
-                    rows.add(shard, &pinned, &tenant, raw);
-                }
+                rows.add(shard, &pinned, &tenant, raw, choose(&tenant, raw));
                 Ok(())
             })
         });
@@ -100,7 +141,8 @@ impl Batch {
         let mut rows = Self::new(self.spreads.clone(), self.epoch);
         let task = tokio::task::spawn_blocking(move || Some((read(&mut rows).ok()?, rows)));
         let (outcome, rows) = task.await.ok()??;
-        self.events += rows.events;
+        self.numbers.extend(rows.numbers);
+        self.withheld.extend(rows.withheld);
         for (place, mut body) in rows.bodies {
             let held = self.bodies.entry(place).or_default();
             // The order does not matter, and a file may have hundreds of megabytes of rows.
@@ -112,16 +154,25 @@ impl Batch {
         Some(outcome)
     }
 
-    fn add(&mut self, shard: ShardId, pinned: &RawSince, tenant: &str, raw: &RawEvent<'_>) {
-        // A deletion does not find expired events, so they may be those of a forgotten person.
-        if !pinned.is_kept(tenant, raw) {
-            return;
+    fn add(
+        &mut self,
+        shard: ShardId,
+        pinned: &RawSince,
+        tenant: &str,
+        raw: &RawEvent<'_>,
+        choice: Choice,
+    ) {
+        match choice {
+            // A deletion does not find expired events, so they may be those of a forgotten person.
+            Choice::Send if pinned.is_kept(tenant, raw) => {}
+            Choice::Send | Choice::Withhold => return self.withheld.push(raw.number),
+            Choice::Skip => return,
         }
         let &RawEvent { ref event, number, received_ms, is_cut } = raw;
         let place = self.spreads.place_of(shard.0, event.timestamp_ms.unwrap_or(received_ms));
         let version = version(self.epoch, number);
         let row = EventRow { event, tenant, received_ms, is_cut, shard, number, version };
         row.put(self.bodies.entry(place).or_default());
-        self.events += 1;
+        self.numbers.push(number);
     }
 }

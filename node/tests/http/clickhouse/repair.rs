@@ -1,0 +1,146 @@
+//! Raw events that ClickHouse loses are sent again, and those that should be gone are not.
+
+use tallymesh_node::boot::Machine;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
+
+use super::history::{
+    EVENTS, bring_back, hide, move_to_store, until_number, until_warning, with_two_months,
+    with_two_months_on,
+};
+use super::*;
+use crate::http::harness::ForwardClock;
+use crate::http::lake::crowded;
+
+const COMPARED: &str = "tallymesh_clickhouse_events_compared_timestamp_seconds";
+const REPAIRED: &str = "tallymesh_clickhouse_repaired_events_total";
+const SENT: &str = "SELECT max(version) FROM analytics.tallymesh_events";
+const TRUNCATE: &str = "TRUNCATE TABLE analytics.events";
+
+struct Export {
+    node: TestNode,
+    server: Server,
+    _clickhouse: TestServer,
+    _dir: tempfile::TempDir,
+}
+
+impl Export {
+    /// Connects a node to a new ClickHouse, and waits for the events that it has numbered.
+    async fn start(mut node: TestNode, events: u64) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let clickhouse = TestServer::start(dir.path()).await;
+        let server = Server::new(&clickhouse.target("analytics"));
+        node.restart_with(|config| {
+            (config.clickhouse.url, config.clickhouse.events) = (clickhouse.url(), true);
+            config.clickhouse.compare_every = Period::ms(500);
+        })
+        .await;
+        until_number(&server, SENT, events).await;
+        Self { node, server, _clickhouse: clickhouse, _dir: dir }
+    }
+
+    async fn run(&self, sql: &str) {
+        self.server.run(sql).await.expect(sql);
+    }
+
+    /// Waits until a comparison that starts from now on finds nothing, and returns how many events
+    /// the node has sent again.
+    async fn repaired(&self) -> f64 {
+        for _ in 0..2 {
+            let before = self.node.metric(COMPARED).await;
+            self.node.until(COMPARED, |at| at > before).await;
+        }
+        self.node.metric(REPAIRED).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exactly_the_lost_events_come_back_from_files_and_from_memory() {
+    let mut node = with_two_months().await;
+    node.restart_with(|config| config.lake.raw = Config::default().lake.raw).await;
+    assert!(node.post_ndjson(events(800, 900)).await.is_ok());
+    let export = Export::start(node, 900).await;
+    let checksum = "SELECT sum(cityHash64(toString(tuple(*)))) FROM analytics.events";
+    let before = export.server.ask::<(u64,)>(checksum).await.expect("answers");
+    export.run("ALTER TABLE analytics.events DROP PARTITION 202403").await;
+    assert_eq!(export.repaired().await, 100.0);
+    export.run("DELETE FROM analytics.events WHERE number IN (0, 333, 799, 800, 899)").await;
+    assert_eq!(export.repaired().await, 105.0);
+    assert_eq!(export.server.ask(checksum).await, Ok(before));
+
+    export.node.take_back("/v1/events/forget", json!({"users": ["u5"]})).await;
+    assert!(export.node.post_ndjson(events(900, 1_000)).await.is_ok());
+    until_number(&export.server, SENT, 1_000).await;
+    export.run(TRUNCATE).await;
+    assert_eq!(export.repaired().await, 105.0 + 990.0, "with the new event of u5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_file_is_reported_only_if_it_is_needed_and_holds_up_no_other_repair() {
+    let mut export = Export::start(with_two_months().await, 800).await;
+    export.node.stop().await;
+    let hidden = hide(&export.node, "events/data/month=2024-03");
+    export.node.restart_with(|_| {}).await;
+    export.run("DELETE FROM analytics.events WHERE number = 3").await;
+    assert_eq!(export.repaired().await, 1.0);
+    export.run(TRUNCATE).await;
+    until_warning(&export.node, &["may lack raw events", "month=2024-03"]).await;
+    until_number(&export.server, EVENTS, 700).await;
+    bring_back(&hidden);
+    assert_eq!(export.repaired().await, 801.0);
+    export.node.until("tallymesh_clickhouse_up", |up| up == 1.0).await;
+}
+
+/// ClickHouse erases a person at once, while the shard waits for a file and still has their events.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_person_who_is_being_forgotten_does_not_come_back() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut export = Export::start(with_two_months_on(machine).await, 800).await;
+    export.node.stop().await;
+    let hidden = hide(&export.node, "events/data/month=2024-03");
+    export.node.restart_with(|_| {}).await;
+    let forget = async || {
+        let answer = export.node.post_json("/v1/events/forget", &json!({"users": ["u5"]})).await;
+        assert!(answer.is_ok(), "{answer:?}");
+        answer.body["name"].clone()
+    };
+    let first = forget().await;
+    assert_eq!(forget().await, first, "a retry");
+    until_warning(&export.node, &["may lack raw events"]).await;
+    clock.advance(HOUR_MS);
+    assert_ne!(forget().await, first, "a request that also covers the last hour");
+    bring_back(&hidden);
+    assert_eq!(export.repaired().await, 0.0);
+    until_number(&export.server, EVENTS, 791).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_are_too_old_on_either_side_do_not_come_back() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, crowded).await;
+    node.set(json!({"retention.metrics": r#"{ buy = { raw = "1h" } }"#})).await;
+    for (from, pause_ms) in [(0, 3 * DAY_MS), (100, 3 * DAY_MS), (200, 2 * HOUR_MS)] {
+        assert!(node.post_ndjson(events(from, from + 100)).await.is_ok());
+        clock.advance(pause_ms);
+    }
+    assert!(node.post_ndjson(events(300, 310)).await.is_ok());
+    move_to_store(&mut node).await;
+    node.config.clickhouse.repair_events = Keep::For(Period::days(5));
+    let export = Export::start(node, 310).await;
+    let mut total = 0.0;
+    for (start, days, repaired) in [("received", 9, 170.0), ("received", 2, 90.0), ("time", 9, 0.0)]
+    {
+        let ttl = format!("toDateTime({start}) + INTERVAL {days} DAY");
+        export.run(&format!("ALTER TABLE analytics.events MODIFY TTL {ttl}")).await;
+        export.run(TRUNCATE).await;
+        total += repaired;
+        assert_eq!(export.repaired().await, total, "{ttl}");
+    }
+    export.run("ALTER TABLE analytics.events MODIFY TTL toMonday(time) + 7").await;
+    until_warning(&export.node, &["is not compared", "toMonday(time) + 7"]).await;
+    export.run("ALTER TABLE analytics.events MODIFY TTL toDate(time) + INTERVAL 1 DAY").await;
+    until_warning(&export.node, &["before their first comparison"]).await;
+    export.run("ALTER TABLE analytics.events REMOVE TTL").await;
+    assert_eq!(export.repaired().await, total + 170.0);
+}
