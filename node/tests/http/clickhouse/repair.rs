@@ -78,13 +78,13 @@ async fn exactly_the_lost_events_come_back_from_files_and_from_memory() {
 async fn a_missing_file_is_reported_only_if_it_is_needed_and_holds_up_no_other_repair() {
     let mut export = Export::start(with_two_months().await, 800).await;
     export.node.stop().await;
-    let hidden = hide(&export.node, "events/data/month=2024-03");
+    let hidden = hide(&export.node, "events/data/month=2026-01");
     export.node.restart_with(|_| {}).await;
-    export.run("DELETE FROM analytics.events WHERE number = 3").await;
+    export.run("DELETE FROM analytics.events WHERE number = 703").await;
     assert_eq!(export.repaired().await, 1.0);
     export.run(TRUNCATE).await;
-    until_warning(&export.node, &["may lack raw events", "month=2024-03"]).await;
-    until_number(&export.server, EVENTS, 700).await;
+    until_warning(&export.node, &["may lack raw events", "month=2026-01"]).await;
+    until_number(&export.server, EVENTS, 100).await;
     bring_back(&hidden);
     assert_eq!(export.repaired().await, 801.0);
     export.node.until("tallymesh_clickhouse_up", |up| up == 1.0).await;
@@ -120,13 +120,14 @@ async fn events_that_are_too_old_on_either_side_do_not_come_back() {
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let mut node = TestNode::start_on(machine, crowded).await;
     node.set(json!({"retention.metrics": r#"{ buy = { raw = "1h" } }"#})).await;
-    for (from, pause_ms) in [(0, 3 * DAY_MS), (100, 3 * DAY_MS), (200, 2 * HOUR_MS)] {
+    // The first two batches share a file, and `repair_events` ends between them.
+    for (from, pause_ms) in [(0, 12 * HOUR_MS), (100, 3 * DAY_MS), (200, 2 * HOUR_MS)] {
         assert!(node.post_ndjson(events(from, from + 100)).await.is_ok());
         clock.advance(pause_ms);
     }
     assert!(node.post_ndjson(events(300, 310)).await.is_ok());
     move_to_store(&mut node).await;
-    node.config.clickhouse.repair_events = Keep::For(Period::days(5));
+    node.config.clickhouse.repair_events = Keep::For(Period::hours(80));
     let export = Export::start(node, 310).await;
     let mut total = 0.0;
     for (start, days, repaired) in [("received", 9, 170.0), ("received", 2, 90.0), ("time", 9, 0.0)]
