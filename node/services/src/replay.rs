@@ -9,6 +9,7 @@ pub mod begin;
 pub mod days;
 pub mod deletion;
 mod files;
+pub mod forgotten;
 mod holders;
 pub mod order;
 mod read;

@@ -551,20 +551,24 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
         format!("people forgotten: {}{others}", ForgottenPerson::new(first, &identities).number());
     // A running deletion leaves the events that have arrived since it began.
     let names = (2..=REPEATS_MAX).map(|repeat| format!("{name} ({repeat})"));
-    let mut free = None;
+    let (mut free, mut failed) = (None, None);
     for name in std::iter::once(name.clone()).chain(names) {
         let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
-        let Some(order) = known.filter(Order::is_running) else {
-            free.get_or_insert(name);
-            continue;
-        };
-        let is_same = order.back.as_ref().is_some_and(|back| back.people == people);
-        if is_same && app.now_ms() - order.began_ms < RETRY_WITHIN_MS {
-            return told(app, &order);
+        match known {
+            Some(order) if order.is_running() => {
+                if order.people() == people && app.now_ms() - order.began_ms < RETRY_WITHIN_MS {
+                    return told(app, &order);
+                }
+            }
+            // Only its order says that the others of a failed request are still to be forgotten.
+            Some(order) if order.failure.is_some() && order.people() != people => {
+                failed.get_or_insert(name);
+            }
+            _ => _ = free.get_or_insert(name),
         }
     }
     let busy = "these people are being forgotten already: repeat the request when that is over";
-    let name = free.ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
+    let name = free.or(failed).ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
     let today_ms = Grain::Day.floor(app.now_ms());
     let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {

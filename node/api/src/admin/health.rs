@@ -20,7 +20,7 @@ use utoipa_axum::routes;
 use crate::caller::{Caller, Scope};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{PageProblems, ReadyParameters, ReadyProblems};
-use crate::replay::unreadable_files;
+use crate::replay::{forgotten, unreadable_files};
 use crate::request::{once, query_pairs};
 use crate::{App, AppState, HttpProblem};
 
@@ -194,6 +194,7 @@ impl Health {
                 .chain(visitors)
                 .chain(app.backups.warning())
                 .chain(unreadable_files::warnings(app.router.agreed().state()))
+                .chain(forgotten::warnings(app.router.agreed().state()))
                 .chain(over_budget(app))
                 .collect(),
             unreached: app.router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default(),

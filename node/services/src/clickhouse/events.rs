@@ -31,6 +31,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::read::look;
 use super::{Export, set_back};
+use crate::replay::forgotten::ForgottenPeople;
 use batch::{Batch, Choice, Source};
 pub(super) use repair::RepairStatus;
 
@@ -155,6 +156,8 @@ impl Sender {
                 return Err(failure);
             }
         };
+        // This comes first: once a request has succeeded, the pinned shards lack its events.
+        let forgotten = Arc::new(ForgottenPeople::not_deleted_yet(&self.export.router));
         let mut shards = BTreeMap::new();
         for shard in led {
             shards.extend(self.pin(shard).await?.map(|pinned| (shard, pinned)));
@@ -164,7 +167,8 @@ impl Sender {
         for (shard, pinned) in &shards {
             self.export.deletion_log().observe(*shard, pinned.events.taken());
         }
-        let (mut batch, mut has_more) = (Batch::new(self.export.spreads(), self.epoch), false);
+        let mut batch = Batch::new(self.export.spreads(), self.epoch, forgotten);
+        let mut has_more = false;
         self.damage = None;
         for (&shard, pinned) in &shards {
             match batch.add_new_events(shard, &pinned.events, pinned.applied_index).await {

@@ -2,7 +2,7 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
@@ -95,7 +95,7 @@ pub struct EventDeletion {
 
 /// A person to forget. Only two hashes of the id are stored, keyed with the tenant's secret: its
 /// hash as a `user_id` and its hash as an `anonymous_id`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ForgottenPerson(u64, u64);
 
 impl ForgottenPerson {
@@ -110,49 +110,19 @@ impl ForgottenPerson {
         people.iter().any(|person| Some(person.0) == user || Some(person.1) == anonymous)
     }
 
+    /// The hashes of the id, as that of a user and of a device.
+    pub fn hashes(self) -> [u64; 2] {
+        [self.0, self.1]
+    }
+
     /// The person's numbers in journey rows, as a user and as a device.
     pub fn in_rows(self) -> [u64; 2] {
-        [self.0, self.1].map(tallymesh_journeys::person_of)
+        self.hashes().map(tallymesh_journeys::person_of)
     }
 
     /// Returns the first hash in hexadecimal, for display.
     pub fn number(self) -> String {
         format!("{:016x}", self.0)
-    }
-}
-
-/// The people in all remembered requests to forget somebody, including running and failed ones.
-pub struct ForgottenPeople {
-    /// For each tenant and hash of an id, when the last request for it ended, UTC milliseconds.
-    by_tenant: HashMap<String, (IdentityKeys, HashMap<u64, i64>)>,
-}
-
-impl ForgottenPeople {
-    /// Reads them after catching up with every change that the cluster has committed.
-    ///
-    /// # Errors
-    /// The metadata group has no majority.
-    pub async fn by_now(router: &ShardRouter) -> Result<Self, String> {
-        catch_up(router).await?;
-        let (agreed, mut by_tenant) = (router.agreed(), HashMap::new());
-        for (tenant, order) in everywhere(agreed.state()) {
-            let Some((back, keys)) = order.back.zip(agreed.identities(&tenant)) else { continue };
-            let (_, hashes) =
-                by_tenant.entry(tenant.as_str().to_owned()).or_insert((keys, HashMap::new()));
-            for hash in back.people.iter().flat_map(|person| [person.0, person.1]) {
-                let until_ms = hashes.entry(hash).or_insert(i64::MIN);
-                *until_ms = order.ended_ms.unwrap_or(i64::MAX).max(*until_ms);
-            }
-        }
-        Ok(Self { by_tenant })
-    }
-
-    /// Whether an event is one of theirs, and arrived before their request ended.
-    pub fn have_sent(&self, tenant: &str, event: &Event<'_>, received_ms: i64) -> bool {
-        let Some((keys, hashes)) = self.by_tenant.get(tenant) else { return false };
-        let user = event.user_id.as_deref().map(|id| keys.user(id));
-        let anonymous = event.anonymous_id.as_deref().map(|id| keys.anonymous(id));
-        [user, anonymous].iter().flatten().any(|hash| hashes.get(hash) >= Some(&received_ms))
     }
 }
 
@@ -171,6 +141,11 @@ impl Order {
 
     pub fn is_running(&self) -> bool {
         self.ended_ms.is_none()
+    }
+
+    /// The people whom it forgets. Other orders have none.
+    pub fn people(&self) -> &[ForgottenPerson] {
+        self.back.as_ref().map_or(&[], |back| &back.people)
     }
 
     pub fn stage(&self, shard: u16) -> Stage {
@@ -213,7 +188,7 @@ pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
         .collect()
 }
 
-fn everywhere(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
+pub(super) fn everywhere(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
     state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
         Some((tenant.clone(), serde_json::from_str(&document.newest.body).ok()?))
     })
@@ -236,7 +211,7 @@ pub async fn running_by_now(router: &ShardRouter) -> Result<Vec<(Tenant, Order)>
     Ok(running(router.agreed().state()))
 }
 
-async fn catch_up(router: &ShardRouter) -> Result<(), String> {
+pub(super) async fn catch_up(router: &ShardRouter) -> Result<(), String> {
     // Propose a no-op: the deletion of a document that cannot exist. Once it is committed, this
     // node has seen all earlier changes.
     router.decide(command(&Tenant::default(), 0, "", None, router.clock().wall_ms())?).await?;

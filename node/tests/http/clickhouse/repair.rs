@@ -1,6 +1,7 @@
 //! Raw events that ClickHouse loses are sent again, and those that should be gone are not.
 
 use tallymesh_node::boot::Machine;
+use tallymesh_node_services::replay::order;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
 use super::history::{
@@ -112,6 +113,43 @@ async fn a_person_who_is_being_forgotten_does_not_come_back() {
     bring_back(&hidden);
     assert_eq!(export.repaired().await, 0.0);
     until_number(&export.server, EVENTS, 791).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn people_of_a_failed_request_are_reported_and_reach_no_new_database() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = with_two_months_on(machine).await;
+    let hidden = hide(&node, "events/data/month=2024-03");
+    node.restart_with(|_| {}).await;
+    let answer = node.post_json("/v1/events/forget", &json!({"users": ["u5", "u6"]})).await;
+    assert!(answer.is_ok(), "{answer:?}");
+    // The request waits for the file, and is made to fail meanwhile.
+    let router = node.node().app().router.clone();
+    let (tenant, waiting) = order::running(router.agreed().state()).remove(0);
+    let fail = |order: &mut order::Order| {
+        (order.failure, order.ended_ms) = (Some("too many".to_owned()), Some(order.began_ms));
+    };
+    order::update_as(&router, None, &tenant, &waiting, fail).await.expect("is agreed");
+    drop(router);
+    clock.advance(HOUR_MS);
+    assert!(node.post_ndjson(events(800, 900)).await.is_ok());
+    node.stop().await;
+    bring_back(&hidden);
+
+    let export = Export::start(node, 900).await;
+    assert_eq!(export.repaired().await, 0.0);
+    let theirs = "SELECT countIf(number < 800), countIf(number >= 800) FROM analytics.events \
+                  WHERE user_id IN ('u5', 'u6')";
+    assert_eq!(export.server.ask::<(u64, u64)>(theirs).await, Ok(vec![(0, 2)]));
+
+    let warnings = async || export.node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings().await.contains("events of 2 of its 2 people"), "{}", warnings().await);
+    // This request would have the same name.
+    export.node.take_back("/v1/events/forget", json!({"users": ["u5", "u7"]})).await;
+    assert!(warnings().await.contains("events of 1 of its 2 people"), "{}", warnings().await);
+    export.node.take_back("/v1/events/forget", json!({"users": ["u6"]})).await;
+    assert!(!warnings().await.contains("has failed"), "{}", warnings().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,6 +14,7 @@ use tallymesh_storage::raw::{OpenRaw, RawEvent, RawSince};
 use tallymesh_storage::windows::ScanStopped;
 
 use crate::clickhouse::Export;
+use crate::replay::forgotten::ForgottenPeople;
 
 /// Maximum amount of new events to read from a shard per round, in bytes.
 const READ_BYTES: u64 = 8 << 20;
@@ -42,10 +43,12 @@ pub struct Batch {
     sources: Vec<(ShardId, Source)>,
     spreads: Spreads,
     epoch: u32,
+    /// They leave ClickHouse before the shards have deleted their events, and even if that fails.
+    forgotten: Arc<ForgottenPeople>,
 }
 
 impl Batch {
-    pub fn new(spreads: Spreads, epoch: u32) -> Self {
+    pub fn new(spreads: Spreads, epoch: u32, forgotten: Arc<ForgottenPeople>) -> Self {
         Self {
             bodies: BTreeMap::new(),
             numbers: Vec::new(),
@@ -53,12 +56,17 @@ impl Batch {
             sources: Vec::new(),
             spreads,
             epoch,
+            forgotten,
         }
+    }
+
+    fn empty(&self) -> Self {
+        Self::new(self.spreads.clone(), self.epoch, self.forgotten.clone())
     }
 
     /// Returns this batch, and leaves an empty one.
     pub fn take(&mut self) -> Self {
-        std::mem::replace(self, Self::new(self.spreads.clone(), self.epoch))
+        std::mem::replace(self, self.empty())
     }
 
     pub fn bytes(&self) -> usize {
@@ -138,7 +146,7 @@ impl Batch {
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, ScanStopped> + Send + 'static,
     ) -> Option<T> {
-        let mut rows = Self::new(self.spreads.clone(), self.epoch);
+        let mut rows = self.empty();
         let task = tokio::task::spawn_blocking(move || Some((read(&mut rows).ok()?, rows)));
         let (outcome, rows) = task.await.ok()??;
         self.numbers.extend(rows.numbers);
@@ -164,7 +172,9 @@ impl Batch {
     ) {
         match choice {
             // A deletion does not find expired events, so they may be those of a forgotten person.
-            Choice::Send if pinned.is_kept(tenant, raw) => {}
+            Choice::Send
+                if pinned.is_kept(tenant, raw)
+                    && !self.forgotten.have_sent(tenant, &raw.event, raw.received_ms) => {}
             Choice::Send | Choice::Withhold => return self.withheld.push(raw.number),
             Choice::Skip => return,
         }

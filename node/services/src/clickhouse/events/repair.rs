@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::resend::{Cutoffs, Resender, pin};
 use crate::clickhouse::{Export, explain};
-use crate::replay::order::ForgottenPeople;
+use crate::replay::forgotten::ForgottenPeople;
 
 /// How long an insert may take to reach all replicas. Newer events are not compared.
 const REPLICATED_AFTER: Duration = Duration::from_secs(30);

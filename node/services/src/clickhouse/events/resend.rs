@@ -15,7 +15,7 @@ use super::INSERT_BYTES;
 use super::batch::{Batch, Choice};
 use crate::clickhouse::read::look;
 use crate::clickhouse::{Export, HISTORY_TIMEOUT};
-use crate::replay::order::ForgottenPeople;
+use crate::replay::forgotten::ForgottenPeople;
 
 /// Older events are not sent again. UTC milliseconds.
 #[derive(Clone, Copy)]
@@ -60,8 +60,6 @@ pub struct Resender<'a> {
     replicas: &'a Replicas,
     shard: ShardId,
     cutoffs: Cutoffs,
-    /// They leave ClickHouse before the shards have deleted their events, and even if that fails.
-    forgotten: Arc<ForgottenPeople>,
     batch: Batch,
     /// The events in the batch.
     batched: Numbers,
@@ -77,17 +75,8 @@ impl<'a> Resender<'a> {
         cutoffs: Cutoffs,
         forgotten: Arc<ForgottenPeople>,
     ) -> Self {
-        let (batch, batched) = (Batch::new(export.spreads(), epoch), Numbers::default());
-        Self {
-            export,
-            replicas,
-            shard,
-            cutoffs,
-            forgotten,
-            batch,
-            batched,
-            outcome: Outcome::default(),
-        }
+        let (batch, batched) = (Batch::new(export.spreads(), epoch, forgotten), Numbers::default());
+        Self { export, replicas, shard, cutoffs, batch, batched, outcome: Outcome::default() }
     }
 
     /// Sends the events that the shard has for the holes of these suspects.
@@ -144,14 +133,13 @@ impl<'a> Resender<'a> {
     }
 
     fn chooser(&self) -> impl Fn(&str, &RawEvent<'_>) -> Choice + Send + use<> {
-        let (left, forgotten) = (self.outcome.left.clone(), self.forgotten.clone());
+        let left = self.outcome.left.clone();
         let Cutoffs { arrived_ms, time_ms } = self.cutoffs;
-        move |tenant, raw| {
+        move |_, raw| {
             if !left.has(raw.number) {
                 Choice::Skip
             } else if raw.received_ms < arrived_ms
                 || raw.event.timestamp_ms.is_some_and(|ms| ms < time_ms)
-                || forgotten.have_sent(tenant, &raw.event, raw.received_ms)
             {
                 Choice::Withhold
             } else {
