@@ -249,7 +249,7 @@ impl ShardEvents {
             if again.bytes() >= PIECE_BYTES { send(again.take()) } else { Ok(()) }
         });
         let stopped = |why: ScanStopped| match why {
-            ScanStopped::TooManyCells { .. } => too_many(),
+            ScanStopped::TooManyCells { .. } => too_many(is_of_people),
             ScanStopped::History => match last.take().or_else(|| damaged_here(&raw, shard, router))
             {
                 Some(unread) => ReplayError::Unreadable(unread),
@@ -281,7 +281,7 @@ impl ShardEvents {
             }
             let taken = DeletedEvents { numbers, ids };
             if taken.numbers.stretches().len() > STRETCHES_MAX || taken.ids.len() > DELETED_MAX {
-                return Err(too_many());
+                return Err(too_many(is_of_people));
             }
             // People may have rows that are older than their raw events.
             let people = takes.people.iter().flat_map(|person| person.in_rows()).collect();
@@ -349,10 +349,11 @@ fn damaged_here(raw: &PinnedRaw, shard: ShardId, router: &ShardRouter) -> Option
     })
 }
 
-fn too_many() -> ReplayError {
-    ReplayError::Permanent(
-        "these are more events than can be deleted at once: choose fewer days at a time".to_owned(),
-    )
+fn too_many(is_of_people: bool) -> ReplayError {
+    let advice = if is_of_people { "name fewer people" } else { "choose fewer days" };
+    ReplayError::Permanent(format!(
+        "these are more events than can be deleted at once: {advice} at a time"
+    ))
 }
 
 fn by_day(
