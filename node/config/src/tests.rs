@@ -127,7 +127,6 @@ fn impossible_values_are_refused_with_the_key_and_the_way_out() {
         ("retention.day=1y", "retention.hour", "retention.day"),
         ("lake.raw=1KiB", "lake.raw", "at least 1048576"),
         ("lake.tables=[\"default.hours\"]", "lake.tables", "rollups_1h"),
-        ("clickhouse.repair_events=59m", "clickhouse.repair_events", "compare_every"),
         ("log.max=1MiB", "log.max", "log.segment"),
         ("ingest.encoded_bytes_max=1KiB", "ingest.encoded_bytes_max", "256KiB"),
         ("ingest.inflight_bytes_max=8MiB", "ingest.inflight_bytes_max", "16MiB"),
@@ -146,6 +145,17 @@ fn impossible_values_are_refused_with_the_key_and_the_way_out() {
             "{assignment}: {message}"
         );
     }
+}
+
+#[test]
+fn repairs_must_outlast_a_comparison_only_if_events_are_exported() {
+    let load = |events: bool| {
+        let sets =
+            vec!["clickhouse.repair_events=59m".into(), format!("clickhouse.events={events}")];
+        Config::load(&Sources { sets, ..Sources::default() })
+    };
+    assert!(load(false).is_ok());
+    assert!(load(true).expect_err("too short").to_string().contains("compare_every"));
 }
 
 #[test]

@@ -141,7 +141,7 @@ impl ClickHouse {
             Period::days(30),
         )?;
         let is_too_short = |ms| (1..self.compare_every.as_ms()).contains(&ms);
-        if self.repair_events.as_ms().is_some_and(is_too_short) {
+        if self.events && self.repair_events.as_ms().is_some_and(is_too_short) {
             return invalid(
                 "clickhouse.repair_events",
                 "is shorter than clickhouse.compare_every, so some events would never be compared; \
