@@ -21,6 +21,7 @@ mod part;
 mod pool;
 mod save;
 mod since;
+mod taken;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -52,6 +53,7 @@ use find::CodeCache;
 use own_retention::OwnRaw;
 use pool::BatchPool;
 use save::RawFile;
+use taken::TakenLists;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RawStats {
@@ -103,8 +105,8 @@ pub struct RawStore {
     own: OwnRaw,
     /// Numbers of deleted events that may still be in files, or in copies outside this system.
     taken: Arc<Numbers>,
-    /// Time of the last deletion, UTC milliseconds.
-    taken_ms: i64,
+    /// The same numbers, by the time of their deletion.
+    taken_lists: TakenLists,
     /// Events that arrived before this time may have been deleted while windows still count them,
     /// because users' data was erased.
     forgot_ms: Option<i64>,
@@ -142,9 +144,6 @@ pub struct Went {
     pub replaced: u64,
 }
 
-/// Minimum time for which the numbers of deleted events are remembered, in milliseconds. An
-/// exporter to another system may be offline for a weekend and has to delete them there too.
-const TAKEN_KNOWN_MS: i64 = 3 * DAY_MS;
 /// How long after their expiry events are removed by rewriting their file, in milliseconds. This is
 /// needed because a file with few events may span months.
 const OVERDUE_MS: i64 = DAY_MS;
@@ -303,7 +302,7 @@ impl RawStore {
     /// Deletes events: from now on no query finds them.
     pub fn take_back(&mut self, log_time_ms: i64, numbers: &Numbers) {
         Arc::make_mut(&mut self.taken).join(numbers);
-        self.taken_ms = log_time_ms;
+        self.taken_lists.add(log_time_ms, numbers);
         // Cached rows and codes may have been computed from these events.
         (self.identity, self.codes) = Default::default();
     }
@@ -327,12 +326,14 @@ impl RawStore {
     /// Forgets the numbers of deleted events once they are no longer needed. `is_clean` says that
     /// no history file has any of these events.
     pub fn forget_taken(&mut self, log_time_ms: i64, is_clean: bool) {
-        let is_over = is_clean
-            && self.first >= self.taken.end()
-            && log_time_ms >= self.taken_ms.saturating_add(TAKEN_KNOWN_MS);
-        if !self.taken.is_empty() && is_over {
-            (self.taken, self.taken_ms) = Default::default();
+        if is_clean && self.taken_lists.release(log_time_ms, self.first) {
+            self.taken = self.taken_lists.all();
         }
+    }
+
+    /// Lets the numbers of the events deleted so far be forgotten before those of later deletions.
+    pub fn close_taken(&mut self) {
+        self.taken_lists.close_latest();
     }
 
     /// Drops parts and files that are no longer needed, and returns the number of files dropped.

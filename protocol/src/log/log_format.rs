@@ -69,5 +69,9 @@ pub const FORMAT_RESCHEDULE: u16 = 23;
 /// 24: no new entries for shards, but a cluster remembers which times a new metric has not counted,
 /// which older builds would not know.
 pub const FORMAT_UNCOUNTED: u16 = 24;
+/// 25: shards release the numbers of deleted events day by day, and people can be forgotten in
+/// several passes, of which an older build would take the first for the last. Only used if all
+/// members run a build that supports it.
+pub const FORMAT_PASSES: u16 = 25;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_UNCOUNTED;
+pub const FORMAT: u16 = FORMAT_PASSES;

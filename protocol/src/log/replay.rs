@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::log_format::{
-    FORMAT_ANEW, FORMAT_HOLDERS, FORMAT_JOURNEYS, FORMAT_REPLAY, FORMAT_RESCHEDULE, FORMAT_TAKEN,
+    FORMAT_ANEW, FORMAT_HOLDERS, FORMAT_JOURNEYS, FORMAT_PASSES, FORMAT_REPLAY, FORMAT_RESCHEDULE,
+    FORMAT_TAKEN,
 };
 use crate::history::OfMetric;
 use crate::time::DAY_MS;
@@ -111,6 +112,9 @@ impl ReplayOf {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplayStep {
+    /// Precedes a deletion. The numbers of earlier deleted events are listed under their own day,
+    /// and days that are no longer needed are dropped. It belongs to no attempt.
+    Release,
     Begin(ReplayOf),
     /// Adds rows computed from earlier events. They follow the entry as an encoded
     /// [`crate::event::batch::ShardBatch`]. The entries that carry a replay's data (its pieces) are
@@ -179,6 +183,7 @@ impl ReplayEntry {
     /// The first log format that supports this entry.
     pub fn format(&self) -> u16 {
         match &self.step {
+            ReplayStep::Release => FORMAT_PASSES,
             ReplayStep::Swap { reschedules: true, .. } => FORMAT_RESCHEDULE,
             // An older build would mark other files, and its state would differ.
             ReplayStep::Swap { holders: Some(_), .. } => FORMAT_HOLDERS,
@@ -236,6 +241,14 @@ mod tests {
         let entry: ReplayEntry = serde_json::from_str(text).expect("reads");
         assert_eq!(serde_json::to_string(&entry).expect("writes"), text);
         assert_eq!(entry.format(), 23);
+    }
+
+    #[test]
+    fn a_release_needs_format_25() {
+        let text = r#"{"attempt":1,"step":"release"}"#;
+        let entry: ReplayEntry = serde_json::from_str(text).expect("reads");
+        assert_eq!(serde_json::to_string(&entry).expect("writes"), text);
+        assert_eq!(entry.format(), 25);
     }
 
     #[test]

@@ -80,7 +80,9 @@ impl HeldRaw {
         // As long as nothing has expired, the checksum must not depend on which files the events
         // are in.
         let marks = marks.filter(|mark| *mark > 0);
-        let taken = Some(self.taken.within(numbers.start, numbers.end)).filter(|taken| *taken > 0);
+        // Numbers of events that have left may be released, which could offset a new deletion.
+        let taken = self.taken.within(numbers.start.max(self.first).min(numbers.end), numbers.end);
+        let taken = Some(taken).filter(|taken| *taken > 0);
         let began = self.began_ms.unwrap_or_default() as u64;
         checksum::of(
             [began, numbers.start.max(self.numbers().start), numbers.end]

@@ -13,6 +13,7 @@ use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::own_retention::{ExpiredEarlier, OwnRaw};
 use super::part::RawPart;
 use super::pool::Trim;
+use super::taken::{DeletedOnDay, TakenLists};
 use super::{Ahead, DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
 use crate::disk::PARTS_MAPPED_BYTES_ABOVE;
 use crate::files::{FileRef, ImmutableFiles};
@@ -75,6 +76,8 @@ pub struct RawManifest {
     taken: Arc<Numbers>,
     #[serde(skip_serializing_if = "is_zero")]
     taken_ms: i64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    taken_by_day: Vec<DeletedOnDay>,
     #[serde(skip_serializing_if = "Option::is_none")]
     forgot_ms: Option<i64>,
     // Older builds pass over these two. So they must not influence the version of a manifest, the
@@ -102,6 +105,11 @@ impl RawManifest {
     /// Whether there are deleted events that may still be in files.
     pub fn has_taken(&self) -> bool {
         !self.taken.is_empty()
+    }
+
+    /// Whether some deleted events are listed by the day of their deletion.
+    pub fn has_taken_by_day(&self) -> bool {
+        !self.taken_by_day.is_empty()
     }
 
     /// Whether no event was ever stored. Older builds write no such section.
@@ -145,16 +153,7 @@ impl RawStore {
     /// Captures the events for a save, without copying them.
     pub fn save_plan(&self) -> RawSave {
         let Self {
-            next,
-            first,
-            began_ms,
-            gone_ms,
-            since_ms,
-            taken_ms,
-            forgot_ms,
-            ref recent,
-            ref files,
-            ..
+            next, first, began_ms, gone_ms, since_ms, forgot_ms, ref recent, ref files, ..
         } = *self;
         let manifest = RawManifest {
             next,
@@ -163,8 +162,9 @@ impl RawStore {
             gone_ms,
             since_ms,
             own: self.own.times.clone(),
-            taken: self.taken.clone(),
-            taken_ms,
+            taken: self.taken_lists.latest.clone(),
+            taken_ms: self.taken_lists.latest_ms,
+            taken_by_day: self.taken_lists.days.clone(),
             forgot_ms,
             expired_earlier: self.own.earlier.clone(),
             ahead: self.ahead.clone(),
@@ -205,11 +205,14 @@ impl RawStore {
             own,
             taken,
             taken_ms,
+            taken_by_day,
             forgot_ms,
             expired_earlier,
             ahead,
             files: entries,
         } = manifest;
+        let taken_lists =
+            TakenLists { latest: taken.clone(), latest_ms: *taken_ms, days: taken_by_day.clone() };
         Self {
             next: *next,
             first: *first,
@@ -222,8 +225,8 @@ impl RawStore {
                 earlier: expired_earlier.clone(),
             },
             ahead: ahead.clone(),
-            taken: taken.clone(),
-            taken_ms: *taken_ms,
+            taken: taken_lists.all(),
+            taken_lists,
             forgot_ms: *forgot_ms,
             files: entries.iter().map(open).collect(),
             deleted: DeletedEvents {
@@ -254,7 +257,9 @@ impl RawSave {
     /// differ. `None` if no event was ever stored.
     pub fn checksum(&self) -> Option<u64> {
         let RawManifest { next, first, began_ms, gone_ms, since_ms, .. } = self.manifest;
-        let taken = self.manifest.taken.stretches().iter().flat_map(|(first, end)| [*first, *end]);
+        let by_day = self.manifest.taken_by_day.iter().map(|day| &day.numbers);
+        let ranges = by_day.chain([&self.manifest.taken]).flat_map(|list| list.stretches());
+        let taken = ranges.flat_map(|(first, end)| [*first, *end]);
         (!self.manifest.is_none()).then(|| {
             taken.fold(checksum_of(next, first, [began_ms, gone_ms, since_ms]), checksum::add)
         })

@@ -363,11 +363,14 @@ impl ShardState {
                 Move::LeaveRaw { .. } | Move::Rewrite { .. } | Move::LoseRaw { .. }
             ));
             self.windows.count_move();
-            self.raw.forget_taken(
-                self.log_time_ms,
-                self.windows.raw_files().iter().all(|kept| kept.is_whole()),
-            );
+            self.forget_taken();
         }
+    }
+
+    /// Forgets the numbers of deleted raw events that are no longer needed.
+    pub(super) fn forget_taken(&mut self) {
+        let is_clean = self.windows.raw_files().iter().all(|kept| kept.is_whole());
+        self.raw.forget_taken(self.log_time_ms, is_clean);
     }
 
     /// Numbers of deleted raw events that may still be in files, or in copies outside this system.

@@ -169,6 +169,10 @@ impl ShardState {
     ) {
         match step {
             ReplayStep::Begin(of) => return self.begin_replay(attempt, of),
+            ReplayStep::Release => {
+                self.raw.close_taken();
+                return self.forget_taken();
+            }
             ReplayStep::GiveUp { number } => {
                 if self.replays.running.take_if(|running| running.of.number == number).is_some() {
                     self.replays.end(number);

@@ -13,6 +13,9 @@ use crate::key::{MetricKind, encode_key};
 pub const DELETED_MAX: usize = 4_000_000;
 /// Maximum number of ranges that the numbers of the deleted events may form.
 pub const STRETCHES_MAX: usize = 250_000;
+/// Maximum number of ranges of deleted events that a shard remembers. They take 64 MB of memory,
+/// and have to fit into the manifest of a snapshot, which is sent as one message.
+pub const REMEMBERED_STRETCHES_MAX: usize = 2_000_000;
 /// Maximum number of ranges, and of ids, in one log entry: about 480 KiB in total.
 const AT_ONCE: usize = 20_000;
 const STRETCH_BYTES: usize = 16;
@@ -45,7 +48,8 @@ impl Numbers {
 
     pub fn join(&mut self, other: &Self) {
         let mut all = [self.0.as_slice(), other.0.as_slice()].concat();
-        all.sort_unstable();
+        // The stable sort merges two sorted runs in linear time.
+        all.sort();
         self.0.clear();
         all.into_iter().for_each(|stretch| self.put(stretch));
     }

@@ -46,7 +46,9 @@ const VERSION_TAKEN: u32 = 9;
 /// 10: journey rows; written if they are stored.
 const VERSION_JOURNEYS: u32 = 10;
 /// 11: lists of history files; written if there are any.
-const VERSION: u32 = 11;
+const VERSION_LISTS: u32 = 11;
+/// 12: deleted raw events by the day of their deletion; written if there are any.
+const VERSION: u32 = 12;
 const VERSION_MIN: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Offset from which the CRC covers the manifest.
@@ -116,7 +118,8 @@ impl Manifest {
         let has_moved =
             !self.windows.history.is_none() || self.keys.changes > 0 || self.used_keys.is_some();
         match (has_moved, self.answers.is_empty()) {
-            _ if !self.windows.history.lists.is_empty() => VERSION,
+            _ if self.raw.has_taken_by_day() => VERSION,
+            _ if !self.windows.history.lists.is_empty() => VERSION_LISTS,
             _ if self.journeys.is_some() => VERSION_JOURNEYS,
             _ if self.raw.has_taken() || self.dedup.forgotten.is_some() || self.replays.takes() => {
                 VERSION_TAKEN

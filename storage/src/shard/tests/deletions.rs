@@ -2,6 +2,7 @@
 //! the same events may be sent again.
 
 mod holders;
+mod release;
 
 use tallymesh_protocol::history::{HistoryEntry, Move, OfMetric};
 use tallymesh_protocol::replay::deleted::{DeletedEvents, Numbers, half_of};

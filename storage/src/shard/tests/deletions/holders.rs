@@ -11,7 +11,7 @@ use crate::shard::replay::Holders;
 use crate::windows::ScanStopped;
 
 /// A file with one event. The name is a hexadecimal digit.
-fn file(name: &str) -> HistoryFile {
+pub(super) fn file(name: &str) -> HistoryFile {
     HistoryFile {
         tenant: "default".to_owned(),
         grain: Grain::Day,
@@ -27,7 +27,7 @@ fn file(name: &str) -> HistoryFile {
     }
 }
 
-fn apply(state: &mut ShardState, command: &[u8]) {
+pub(super) fn apply(state: &mut ShardState, command: &[u8]) {
     state.apply(state.applied_index() + 1, command).expect("applies");
 }
 
@@ -35,7 +35,7 @@ fn step(state: &mut ShardState, step: ReplayStep, bytes: &[u8]) {
     apply(state, &encode_replay(BASE_MS, &ReplayEntry { attempt: 1, step }, bytes));
 }
 
-fn move_files(state: &mut ShardState, what: Move) {
+pub(super) fn move_files(state: &mut ShardState, what: Move) {
     let contents = vec![b"x"; what.files().len()];
     let entry = HistoryEntry { number: state.moves(), what };
     apply(state, &encode_history(BASE_MS, &entry, &contents));
