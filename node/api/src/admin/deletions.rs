@@ -26,7 +26,7 @@ use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, plan};
 use crate::replay::order::{self, EventDeletion, FileWait, ForgottenPerson, Order, Stage};
-use crate::replay::unreadable_files;
+use crate::replay::{forgotten, unreadable_files};
 use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -42,6 +42,8 @@ pub fn router() -> OpenApiRouter<AppState> {
 const RETRY_WITHIN_MS: i64 = 60_000;
 /// Maximum number of deletions of the same people that run at once.
 const REPEATS_MAX: usize = 8;
+/// Number of names for requests that begin with the same person. Failed requests keep theirs.
+const NAMES_MAX: usize = 2 * REPEATS_MAX + order::BACK_KEPT_MAX;
 /// Maximum number of people in one request.
 const PEOPLE_MAX: usize = 1_000;
 const KEEPS: &str = "What was counted stays. Sets of users keep a number for each, which leads to \
@@ -193,7 +195,11 @@ impl Deletion {
         Some(Self {
             name: order.definition.name.clone(),
             state,
-            events: if is_read { order.taken() } else { back.events },
+            events: match (is_read, is_of_people) {
+                (true, _) => order.taken(),
+                (false, true) => order.taken_from(Stage::Done),
+                (false, false) => back.events,
+            },
             days: Vec::new(),
             to_read: order.events,
             read,
@@ -349,6 +355,7 @@ fn order_of(
         back: Some(back),
         waits: None,
         lost_files: Vec::new(),
+        earlier: None,
     }
 }
 
@@ -541,6 +548,11 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let identities = app.router.agreed().identities(&caller.tenant).ok_or_else(gone)?;
     let people: Vec<ForgottenPerson> =
         users.iter().map(|user| ForgottenPerson::new(user, &identities)).collect();
+    if !forgotten::has_room(app.router.agreed().state(), &caller.tenant, &people) {
+        let detail = "too many requests to forget people have failed: repeat these first; \
+                      `tallymesh health` lists them";
+        return Err(Problem::new(ErrorCode::Overloaded, detail));
+    }
     for user in users {
         app.ingest.forget_profile(caller, user).await?;
     }
@@ -550,8 +562,8 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let name =
         format!("people forgotten: {}{others}", ForgottenPerson::new(first, &identities).number());
     // A running deletion leaves the events that have arrived since it began.
-    let names = (2..=REPEATS_MAX).map(|repeat| format!("{name} ({repeat})"));
-    let (mut free, mut failed) = (None, None);
+    let names = (2..=NAMES_MAX).map(|repeat| format!("{name} ({repeat})"));
+    let (mut free, mut repeats) = (None, 0);
     for name in std::iter::once(name.clone()).chain(names) {
         let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
         match known {
@@ -559,16 +571,17 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
                 if order.people() == people && app.now_ms() - order.began_ms < RETRY_WITHIN_MS {
                     return told(app, &order);
                 }
+                repeats += 1;
             }
-            // Only its order says that the others of a failed request are still to be forgotten.
-            Some(order) if order.failure.is_some() && order.people() != people => {
-                failed.get_or_insert(name);
-            }
+            // Only its order says that the people of a failed request are still to be forgotten.
+            Some(order) if order.failure.is_some() => {}
             _ => _ = free.get_or_insert(name),
         }
     }
     let busy = "these people are being forgotten already: repeat the request when that is over";
-    let name = free.or(failed).ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
+    let name = free
+        .filter(|_| repeats < REPEATS_MAX)
+        .ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
     let today_ms = Grain::Day.floor(app.now_ms());
     let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {

@@ -117,6 +117,7 @@ pub async fn start(
         back: None,
         waits: None,
         lost_files: Vec::new(),
+        earlier: None,
     };
     order::begin(router, &caller.author(), &caller.tenant, &order)
         .await

@@ -9,7 +9,7 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::order::{Order, catch_up, everywhere};
+use super::order::{BACK_KEPT_MAX, ForgottenPerson, Order, all, catch_up, everywhere};
 
 /// People whose events must not be exported.
 pub struct ForgottenPeople {
@@ -64,21 +64,119 @@ fn requests(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
     everywhere(state).filter(|(_, order)| !order.people().is_empty())
 }
 
-/// Returns a warning for each failed request, until all its people are in later ones.
+/// The people of a failed request who are in no later one that has ended. If that has failed too,
+/// it stands in for this one.
+pub(super) fn people_left<'a>(
+    failed: &Order,
+    others: impl IntoIterator<Item = &'a Order>,
+) -> Vec<ForgottenPerson> {
+    let later = others.into_iter().filter(|it| !it.is_running() && it.began_ms > failed.began_ms);
+    let repeated: HashSet<_> = later.flat_map(Order::people).collect();
+    failed.people().iter().filter(|person| !repeated.contains(person)).copied().collect()
+}
+
+/// Whether a tenant has room for a request to forget these people. Failed requests are never
+/// dropped, so with too many of them only repeats are accepted.
+pub fn has_room(state: &MetaState, tenant: &Tenant, people: &[ForgottenPerson]) -> bool {
+    has_room_beside(&all(state, tenant), people)
+}
+
+fn has_room_beside(orders: &[Order], people: &[ForgottenPerson]) -> bool {
+    let failed = orders.iter().filter(|order| order.failure.is_some());
+    let left = failed.map(|order| people_left(order, orders)).filter(|left| !left.is_empty());
+    let (left, people) = (Vec::from_iter(left), HashSet::<_>::from_iter(people));
+    left.len() < BACK_KEPT_MAX || left.iter().flatten().any(|person| people.contains(person))
+}
+
+/// Returns a warning for each failed request that has people left.
 pub fn warnings(state: &MetaState) -> Vec<String> {
     let all: Vec<(Tenant, Order)> = requests(state).collect();
     let warning = |(tenant, failed): &(Tenant, Order)| {
-        let why = failed.failure.as_ref()?;
-        let later = all.iter().filter(|(of, it)| of == tenant && it.began_ms > failed.began_ms);
-        let repeated: HashSet<_> = later.flat_map(|(_, order)| order.people()).collect();
-        let left = failed.people().iter().filter(|person| !repeated.contains(person)).count();
-        let (name, people) = (&failed.definition.name, failed.people().len());
+        let (name, why) = (&failed.definition.name, failed.failure.as_ref()?);
+        let others = all.iter().filter(|(of, _)| of == tenant).map(|(_, order)| order);
+        let left = people_left(failed, others).len();
         (left > 0).then(|| {
             format!(
-                "`{name}` of {tenant} has failed, so events of {left} of its {people} people may \
-                 still be stored; repeat the request. The reason: {why}"
+                "`{name}` of {tenant} has failed, so events of {left} of its people may still be \
+                 stored until the request is repeated. The reason: {why}"
             )
         })
     };
     all.iter().filter_map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_protocol::query::events::ShardEventsQuery;
+
+    use super::super::order::{EventDeletion, PASS_EVENTS, ShardProgress, Stage};
+    use super::super::unreadable_files::{next_order, tests::order};
+    use super::*;
+
+    fn person(n: u64) -> ForgottenPerson {
+        serde_json::from_str(&format!("[{n},{n}]")).expect("two hashes")
+    }
+
+    /// A request that began at the time `number`.
+    fn request(number: u64, people: &[u64]) -> Order {
+        let back = EventDeletion {
+            which: ShardEventsQuery::all("default"),
+            events: 0,
+            metrics: Vec::new(),
+            definitions: Vec::new(),
+            stays: Vec::new(),
+            people: people.iter().copied().map(person).collect(),
+        };
+        Order { back: Some(back), shards: [].into(), ..order(number, number as i64).1 }
+    }
+
+    fn failed(number: u64, people: &[u64]) -> Order {
+        Order { failure: Some("full".into()), ended_ms: Some(0), ..request(number, people) }
+    }
+
+    /// Reports the stage and the number of deleted events for a shard of two.
+    fn report(order: &mut Order, shard: u16, stage: Stage, taken: u64) {
+        order.note(shard, ShardProgress { stage, read: 0, taken });
+        order.conclude(2, 500, order.number + 10);
+    }
+
+    #[test]
+    fn a_full_pass_is_followed_by_another_even_if_a_new_leader_knows_nothing_of_it() {
+        let mut order = request(1, &[7]);
+        report(&mut order, 0, Stage::Ready, PASS_EVENTS);
+        report(&mut order, 1, Stage::Done, 5);
+        report(&mut order, 0, Stage::Reading, 0);
+        report(&mut order, 0, Stage::Done, 0);
+        assert_eq!((order.stage(0), order.stage(1)), (Stage::Reading, Stage::Done));
+        assert_eq!((order.number, order.taken_from(Stage::Done)), (11, PASS_EVENTS + 5));
+        let waiting = [order.clone(), request(2, &[8])].map(|order| (Tenant::default(), order));
+        assert_eq!(next_order(&waiting, 2).map(|(_, next)| next.number), Some(2));
+        report(&mut order, 0, Stage::Done, 3);
+        assert_eq!((order.ended_ms, order.taken()), (Some(500), PASS_EVENTS + 8));
+    }
+
+    #[test]
+    fn a_request_for_somebody_who_outruns_it_fails_in_the_end() {
+        let mut order = request(1, &[7]);
+        report(&mut order, 1, Stage::Done, 0);
+        let passes = (1..1_000).find(|_| {
+            report(&mut order, 0, Stage::Done, PASS_EVENTS);
+            !order.is_running()
+        });
+        assert_eq!((passes, order.taken()), (Some(200), 200 * PASS_EVENTS));
+        assert!(order.failure.is_some());
+    }
+
+    #[test]
+    fn after_fifty_failures_only_their_people_can_be_named_and_retries_count_once() {
+        let mut orders = Vec::from_iter((0..100).map(|number| failed(number, &[number % 49])));
+        assert!(has_room_beside(&orders, &[person(77)]));
+        orders.push(failed(100, &[49]));
+        assert!(!has_room_beside(&orders, &[person(77)]));
+        assert!(has_room_beside(&orders, &[person(77), person(3)]));
+        orders.push(request(101, &[3]));
+        assert!(!has_room_beside(&orders, &[person(77)]), "it may fail too");
+        orders[101].ended_ms = Some(0);
+        assert!(has_room_beside(&orders, &[person(77)]));
+    }
 }

@@ -15,15 +15,22 @@ use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::Days;
+use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::days::LeftOut;
+use super::forgotten::people_left;
 use super::uncounted::note_replayed;
 use crate::documents::replays::KIND;
 
-/// Maximum number of successful deletions to keep per tenant, and of failed ones besides. The audit
-/// log lists all of them.
-const BACK_KEPT_MAX: usize = 50;
+/// Maximum number of finished deletions to keep per tenant, and of failed requests to forget people
+/// besides. The audit log lists all of them.
+pub const BACK_KEPT_MAX: usize = 50;
+/// Number of events after which a shard ends a pass over the events of people to forget. However
+/// scattered they are, it can delete that many at once.
+pub(super) const PASS_EVENTS: u64 = STRETCHES_MAX as u64;
+/// Maximum number of passes of one request, which is 50 million events a shard.
+const PASSES_MAX: u32 = 200;
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -50,7 +57,7 @@ pub struct ShardProgress {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// Unique number of the order.
+    /// Unique number of the order. Each further pass gets a new one.
     pub number: u64,
     pub definition: MetricDefinition,
     pub definitions_version: u64,
@@ -76,6 +83,18 @@ pub struct Order {
     /// Unreadable files of raw events that an operator has declared lost.
     #[serde(default, rename = "given_up", skip_serializing_if = "Vec::is_empty")]
     pub lost_files: Vec<String>,
+    /// Set once some shards have needed more than one pass to forget people.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier: Option<EarlierPasses>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierPasses {
+    pub count: u32,
+    /// Number of events that they have deleted in the shards that had to go on.
+    pub taken: u64,
+    /// When the last one ended, UTC milliseconds.
+    pub ended_ms: i64,
 }
 
 /// Which events to delete, and which metrics to recompute without them.
@@ -163,7 +182,52 @@ impl Order {
 
     /// Number of events found so far that will be deleted.
     pub fn taken(&self) -> u64 {
-        self.shards.values().map(|share| share.taken).sum()
+        self.taken_from(Stage::Reading)
+    }
+
+    /// Like [`Self::taken`], without the current pass of shards that have not reached a stage.
+    pub fn taken_from(&self, stage: Stage) -> u64 {
+        let shares = self.shards.values().filter(|share| share.stage >= stage);
+        self.earlier.unwrap_or_default().taken + shares.map(|share| share.taken).sum::<u64>()
+    }
+
+    /// Records what the leader of a shard has reported.
+    pub(super) fn note(&mut self, shard: u16, mut share: ShardProgress) {
+        if let Some(before) = self.shards.get(&shard) {
+            share.read = share.read.max(before.read);
+            // Only this count says that a pass was full. A leader that has not heard of it yet, or
+            // the late report of an earlier one, must not lower it.
+            if !self.people().is_empty() {
+                share.taken = share.taken.max(before.taken);
+            }
+        }
+        self.shards.insert(shard, share);
+    }
+
+    /// Ends the order if all shards are done. Shards that may have more events of its people begin
+    /// another pass instead, under `next_number`.
+    pub(super) fn conclude(&mut self, shards: u16, now_ms: i64, next_number: u64) {
+        if !self.has_all(shards, Stage::Done) {
+            return;
+        }
+        let is_full = |share: &ShardProgress| share.taken >= PASS_EVENTS;
+        if self.people().is_empty() || !self.shards.values().any(is_full) {
+            self.ended_ms = Some(now_ms);
+            return;
+        }
+        let earlier = self.earlier.get_or_insert_default();
+        (earlier.count, earlier.ended_ms) = (earlier.count + 1, now_ms);
+        if earlier.count >= PASSES_MAX {
+            let why = "these people have too many events, or keep sending them as fast as they are \
+                       deleted: stop the sender, if any, and repeat the request";
+            (self.failure, self.ended_ms) = (Some(why.to_owned()), Some(now_ms));
+            return;
+        }
+        for share in self.shards.values_mut().filter(|share| is_full(share)) {
+            earlier.taken += std::mem::take(&mut share.taken);
+            share.stage = Stage::Reading;
+        }
+        self.number = next_number;
     }
 }
 
@@ -292,6 +356,7 @@ pub async fn begin(
         return Err(format!("{what} `{metric}` is under way already: wait until it is over"));
     }
     if order.back.is_some() {
+        settle_failed(router, tenant).await?;
         forget_oldest(router, tenant).await?;
     }
     let version = router
@@ -310,17 +375,43 @@ pub async fn begin(
     Ok(())
 }
 
+/// Takes people out of failed requests once they are in later ones that have ended, and removes a
+/// request that has nobody left. This has to happen before those are replaced or dropped.
+async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
+    let orders = all(router.agreed().state(), tenant);
+    for failed in orders.iter().filter(|order| order.failure.is_some()) {
+        let (name, left) = (&failed.definition.name, people_left(failed, &orders));
+        let known = read(router.agreed().state(), tenant.as_str(), name);
+        let Some((version, mut order)) = known.filter(|(_, order)| order == failed) else {
+            continue;
+        };
+        let Some(back) = order.back.as_mut().filter(|back| back.people != left) else { continue };
+        back.people = left;
+        let rest = Some(&order).filter(|order| !order.people().is_empty());
+        let change = command(tenant, version, name, rest, router.clock().wall_ms())?;
+        match router.decide(change).await {
+            // A request that began at the same time may have done this first.
+            Err(why) if !why.contains(CONFLICT) => return Err(why),
+            _ => {}
+        }
+        let is_changed = |state: &MetaState| {
+            read(state, tenant.as_str(), name).is_none_or(|(now, _)| now != version)
+        };
+        router.has_heard(is_changed).await;
+    }
+    Ok(())
+}
+
 /// Removes the oldest finished deletions, so that there is always room for new ones.
 async fn forget_oldest(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
     let mut over: Vec<Order> = all(router.agreed().state(), tenant)
         .into_iter()
         .filter(|order| order.back.is_some() && !order.is_running())
+        // Only its order says that people of a failed request are still to be forgotten.
+        .filter(|order| order.failure.is_none() || order.people().is_empty())
         .collect();
     over.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
-    // Only its order says that the events of a failed deletion must not be exported again.
-    let (failed, done): (Vec<_>, Vec<_>) = over.iter().partition(|order| order.failure.is_some());
-    let oldest = failed.into_iter().skip(BACK_KEPT_MAX).chain(done.into_iter().skip(BACK_KEPT_MAX));
-    for order in oldest {
+    for order in over.iter().skip(BACK_KEPT_MAX) {
         let Some((version, _)) =
             read(router.agreed().state(), tenant.as_str(), &order.definition.name)
         else {

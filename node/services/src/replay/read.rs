@@ -16,7 +16,7 @@ use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::parcel::{Erased, Parcel};
 use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery};
 use tallymesh_protocol::replay::deleted::{
-    DELETED_MAX, DeletedEvents, Numbers, STRETCHES_MAX, half_of, ids_of,
+    DELETED_MAX, DeletedEvents, Numbers, REMEMBERED_STRETCHES_MAX, STRETCHES_MAX, half_of, ids_of,
 };
 use tallymesh_protocol::replay::{Days, is_within, stretches_of};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::order::{ForgottenPerson, UnreadableFile};
+use super::order::{ForgottenPerson, Order, PASS_EVENTS, UnreadableFile};
 use crate::lake::History;
 use crate::lake::unreadable_files::own_file;
 
@@ -39,6 +39,9 @@ const PIECE_BYTES: usize = 1 << 20;
 /// it runs.
 const IDS_AT_ONCE: usize = 4_096;
 const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
+/// Number of ranges of deleted events that full passes leave to other requests, so that one very
+/// active person cannot keep others from being forgotten.
+const RESERVED_STRETCHES: usize = 2 * STRETCHES_MAX;
 
 /// Why a shard's windows were not recomputed.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +91,30 @@ pub struct DeletionScan {
     pub known_ms: i64,
     /// Which events have journey rows. These are deleted with them.
     pub with_rows: Option<WithRows>,
+    pub limits: PassLimits,
+}
+
+/// How much one pass over the events of a shard may delete.
+#[derive(Clone, Copy)]
+pub struct PassLimits {
+    /// Number of events after which the rest is left to the next pass.
+    events: u64,
+    /// Number of further ranges of deleted events that the shard can remember.
+    room: usize,
+}
+
+impl PassLimits {
+    /// For a cluster with older nodes, which know no passes.
+    pub const NONE: Self = Self { events: u64::MAX, room: usize::MAX };
+
+    /// The limits for a shard that remembers so many ranges already.
+    pub fn of(order: &Order, remembered: usize) -> Self {
+        Self {
+            // Metrics are recomputed without all deleted events at once, so that takes one pass.
+            events: if order.people().is_empty() { u64::MAX } else { PASS_EVENTS },
+            room: REMEMBERED_STRETCHES_MAX.saturating_sub(remembered),
+        }
+    }
 }
 
 /// Looks up the ids of events in files. The files only have ids that clients sent, not the hashes
@@ -204,6 +231,7 @@ impl ShardEvents {
                 && matcher.has_name(&event.name)
                 && matcher.matches(event)
         };
+        let mut is_pass_full = false;
         let outcome = raw.read(&asked, &open, &|| pieces.is_closed(), &mut |raw| {
             let time_ms = raw.event.timestamp_ms.unwrap_or(raw.received_ms);
             if !is_of_people && !is_within(&days, time_ms) {
@@ -238,7 +266,10 @@ impl ShardEvents {
                     not_looked_up = Some(why);
                     return Err(ScanStopped::Cancelled);
                 }
-                return if numbers.len() > DELETED_MAX {
+                is_pass_full = numbers.len() as u64 >= ids.takes.limits.events;
+                return if is_pass_full {
+                    Err(ScanStopped::Cancelled)
+                } else if numbers.len() > DELETED_MAX {
                     Err(ScanStopped::TooManyCells { cells_max: DELETED_MAX })
                 } else {
                     Ok(())
@@ -260,6 +291,7 @@ impl ShardEvents {
         if let Some(why) = not_looked_up {
             return Err(why);
         }
+        let outcome = if is_pass_full { Ok(()) } else { outcome };
         outcome.and_then(|()| send(again.as_mut().and_then(Recounter::take))).map_err(stopped)?;
         *last.borrow_mut() = None;
         if let Some((_, mut ids)) = matcher {
@@ -282,6 +314,13 @@ impl ShardEvents {
             let taken = DeletedEvents { numbers, ids };
             if taken.numbers.stretches().len() > STRETCHES_MAX || taken.ids.len() > DELETED_MAX {
                 return Err(too_many(is_of_people));
+            }
+            let reserved = if is_pass_full { RESERVED_STRETCHES } else { 0 };
+            if taken.numbers.stretches().len() + reserved > takes.limits.room {
+                return Err(ReplayError::Permanent(format!(
+                    "shard {shard} cannot keep track of more deleted events for now: try again in \
+                     four days, once `tallymesh lake status` shows no files to rewrite"
+                )));
             }
             // People may have rows that are older than their raw events.
             let people = takes.people.iter().flat_map(|person| person.in_rows()).collect();
@@ -350,10 +389,12 @@ fn damaged_here(raw: &PinnedRaw, shard: ShardId, router: &ShardRouter) -> Option
 }
 
 fn too_many(is_of_people: bool) -> ReplayError {
-    let advice = if is_of_people { "name fewer people" } else { "choose fewer days" };
-    ReplayError::Permanent(format!(
-        "these are more events than can be deleted at once: {advice} at a time"
-    ))
+    let advice = if is_of_people {
+        "upgrade all nodes, or name fewer people"
+    } else {
+        "choose fewer days at a time"
+    };
+    ReplayError::Permanent(format!("these are more events than can be deleted at once: {advice}"))
 }
 
 fn by_day(

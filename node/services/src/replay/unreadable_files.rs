@@ -36,7 +36,9 @@ impl Order {
     }
 
     fn due_ms(&self) -> i64 {
-        self.waits.as_ref().map_or(self.began_ms, |waits| waits.until_ms)
+        // Orders that have come meanwhile go before the next pass.
+        let since_ms = self.earlier.map_or(self.began_ms, |earlier| earlier.ended_ms);
+        self.waits.as_ref().map_or(since_ms, |waits| waits.until_ms)
     }
 }
 
@@ -96,13 +98,13 @@ impl Order {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tallymesh_protocol::definition::MetricDefinition;
 
     use super::super::order::ShardProgress;
     use super::*;
 
-    fn order(number: u64, began_ms: i64) -> (Tenant, Order) {
+    pub(in crate::replay) fn order(number: u64, began_ms: i64) -> (Tenant, Order) {
         let definition = MetricDefinition {
             name: number.to_string(),
             event: Vec::new(),
@@ -127,6 +129,7 @@ mod tests {
             back: None,
             waits: None,
             lost_files: Vec::new(),
+            earlier: None,
         };
         (Tenant::default(), order)
     }

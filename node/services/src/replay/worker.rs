@@ -14,7 +14,7 @@ use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::log_format::FORMAT_RESCHEDULE;
+use tallymesh_protocol::log_format::{FORMAT_PASSES, FORMAT_RESCHEDULE};
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep};
 use tallymesh_protocol::tenant::Tenant;
@@ -29,7 +29,7 @@ use super::days;
 use super::files::{FilesSeen, StaleFiles, files_of};
 use super::holders::HoldersSeen;
 use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
-use super::read::{DeletionScan, Piece, ReplayError, ShardEvents};
+use super::read::{DeletionScan, PassLimits, Piece, ReplayError, ShardEvents};
 use super::uncounted;
 use super::unreadable_files::next_order;
 use crate::lake::History;
@@ -172,9 +172,8 @@ impl Replays {
         share: ShardProgress,
     ) {
         let (shards, now_ms) = (self.router.shards(), self.router.clock().wall_ms());
+        let next_number = self.ids.next() as u64;
         let change = |order: &mut Order| {
-            let before = order.shards.get(&shard.0);
-            let read = share.read.max(before.map_or(0, |before| before.read));
             let stage = match &order.waits {
                 // While this order waits, another one may replace the windows of the shard.
                 Some(waits) if waits.shard != shard.0 && share.stage == Stage::Ready => {
@@ -185,10 +184,8 @@ impl Replays {
             if stage > Stage::Reading {
                 order.waits.take_if(|waits| waits.shard == shard.0);
             }
-            order.shards.insert(shard.0, ShardProgress { stage, read, ..share });
-            if order.has_all(shards, Stage::Done) {
-                order.ended_ms = Some(now_ms);
-            }
+            order.note(shard.0, ShardProgress { stage, ..share });
+            order.conclude(shards, now_ms, next_number);
         };
         order::update(&self.router, tenant, order, change).await;
     }
@@ -252,13 +249,15 @@ impl Replays {
             }
         }
         let (shards, now_ms) = (self.router.shards(), self.router.clock().wall_ms());
+        let next_number = self.ids.next() as u64;
         let change = |order: &mut Order| {
             for (shard, stage) in &done {
                 order.shards.entry(shard.0).and_modify(|share| share.stage = *stage);
             }
             order.failure.clone_from(&failure);
-            if order.has_all(shards, Stage::Done) || failure.is_some() {
-                order.ended_ms = Some(now_ms);
+            match failure {
+                Some(_) => order.ended_ms = Some(now_ms),
+                None => order.conclude(shards, now_ms, next_number),
             }
         };
         order::update(&self.router, tenant, order, change).await;
@@ -356,6 +355,11 @@ impl Replays {
             ));
         }
         let attempt = self.ids.next() as u64;
+        let has_passes = self.router.agreed().state().all_read(FORMAT_PASSES);
+        if has_passes && order.back.is_some() {
+            let release = ReplayEntry { attempt, step: ReplayStep::Release };
+            self.router.local().replay(shard, &release, &[]).await?;
+        }
         let (of_tenant, metric, metrics) = named(tenant, order);
         let (definitions_version, days) = (order.definitions_version, order.days.clone());
         let of = ReplayOf { number, tenant: of_tenant, metric, definitions_version, days, metrics };
@@ -364,7 +368,7 @@ impl Replays {
             .replay(shard, &ReplayEntry { attempt, step: ReplayStep::Begin(of) }, &[])
             .await?;
         let _reading = self.history.reading();
-        let source = self.source(tenant, order, shard, attempt).await?;
+        let source = self.source(tenant, order, shard, attempt, has_passes).await?;
         let identities = self
             .router
             .agreed()
@@ -490,6 +494,7 @@ impl Replays {
         order: &Order,
         shard: ShardId,
         attempt: u64,
+        has_passes: bool,
     ) -> Result<ShardEvents, ReplayError> {
         let (Some(first), Some(last)) = (order.days.first(), order.days.last()) else {
             return Err(ReplayError::Permanent("there are no days".to_owned()));
@@ -523,9 +528,10 @@ impl Replays {
                 state.forgets_more(),
                 state.with_rows(),
                 state.forgot_ms(),
+                state.taken().stretches().len(),
             )
         };
-        let (status, raw, counted, kept, ids_max, with_rows, forgot_ms) =
+        let (status, raw, counted, kept, ids_max, with_rows, forgot_ms, remembered) =
             self.look(shard, take).await?;
         let Some(status) = status.filter(|status| status.attempt == attempt) else {
             return Err(ReplayError::Transient(
@@ -552,7 +558,10 @@ impl Replays {
                 .map(|of| of.metric.clone())
                 .collect();
             let which = ShardEventsQuery { names: Some(names), ..back.which.clone() };
-            DeletionScan { which, people: back.people.clone(), ids_max, known_ms, with_rows }
+            let limits =
+                if has_passes { PassLimits::of(order, remembered) } else { PassLimits::NONE };
+            let people = back.people.clone();
+            DeletionScan { which, people, ids_max, known_ms, with_rows, limits }
         });
         Ok(ShardEvents {
             shard,

@@ -311,3 +311,26 @@ async fn somebody_who_is_forgotten_is_nowhere_but_in_the_counts_and_does_not_com
         assert_eq!(node.post_json("/v1/events/forget", &asked).await.problem().0, code, "{asked}");
     }
 }
+
+/// A shard deletes at most 250,000 scattered events at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn somebody_with_very_many_scattered_events_is_forgotten_in_several_passes() {
+    const EACH: usize = 255_000;
+    let node = TestNode::start_with(|config| config.cluster.shards = 2).await;
+    let pair = |name: &str| {
+        ["bot", "ada"].map(|user| format!("{}\n", json!({"event": name, "user_id": user}))).concat()
+    };
+    for _ in 0..EACH / 5_000 {
+        assert!(node.post_ndjson(pair("ping").repeat(5_000)).await.is_ok());
+    }
+    // Some of these are in the other shard, which needs only one pass.
+    let others: String = (0..10).map(|name| pair(&format!("look{name}"))).collect();
+    assert!(node.post_ndjson(others).await.is_ok());
+    let done = node.take_back("/v1/events/forget", json!({"users": ["bot"]})).await;
+    assert_eq!((&done["state"], &done["events"]), (&json!("done"), &json!(EACH + 10)), "{done}");
+    let latest = async |user: &str| {
+        let found = node.get(&format!("/v1/events?user={user}&limit=20")).await;
+        found.body["data"].as_array().map(Vec::len)
+    };
+    assert_eq!((latest("bot").await, latest("ada").await), (Some(0), Some(20)));
+}

@@ -156,7 +156,10 @@ async fn follow(client: &Client, begun: Value) -> Result<Value, CliError> {
         let found =
             all["data"].as_array().into_iter().flatten().find(|one| one["name"] == begun["name"]);
         now = found.cloned().ok_or_else(|| {
-            CliError::Failed("the deletion was cancelled: nothing was deleted".to_owned())
+            // People with many events are forgotten in several passes.
+            let is_partial = !now["keeps"].is_null() && now["events"] != 0;
+            let what = if is_partial { "some events were deleted" } else { "nothing was deleted" };
+            CliError::Failed(format!("the deletion was cancelled: {what}"))
         })?;
         let read = now["read"].as_u64().unwrap_or_default();
         progress.update(read, read);
