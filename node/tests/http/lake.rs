@@ -88,7 +88,7 @@ fn count(numbers: &[Value]) -> u64 {
 }
 
 /// Flips a bit in each file whose name contains this text.
-fn flip(dir: &Path, name: &str) {
+pub fn flip(dir: &Path, name: &str) {
     for path in files(dir).iter().filter(|path| path.to_string_lossy().contains(name)) {
         let mut bytes = std::fs::read(path).expect("reads");
         bytes[100] ^= 4;

@@ -51,6 +51,17 @@ impl RawSince {
         self.from
     }
 
+    /// Leaves out the events after the first file, so that damage to another cannot affect them.
+    pub fn only_first_file(mut self) -> Self {
+        self.files.retain(|file| file.entry.end > self.from);
+        if let Some(first) = self.files.first() {
+            self.next = first.entry.end;
+            self.files.truncate(1);
+            self.recent.clear();
+        }
+        self
+    }
+
     /// Events that arrived before this time have expired, UTC milliseconds.
     pub fn gone_ms(&self) -> i64 {
         self.gone_ms

@@ -10,7 +10,7 @@ use super::history::{
 };
 use super::*;
 use crate::http::harness::ForwardClock;
-use crate::http::lake::crowded;
+use crate::http::lake::{crowded, flip};
 
 const COMPARED: &str = "tallymesh_clickhouse_events_compared_timestamp_seconds";
 const REPAIRED: &str = "tallymesh_clickhouse_repaired_events_total";
@@ -143,13 +143,48 @@ async fn people_of_a_failed_request_are_reported_and_reach_no_new_database() {
                   WHERE user_id IN ('u5', 'u6')";
     assert_eq!(export.server.ask::<(u64, u64)>(theirs).await, Ok(vec![(0, 2)]));
 
+    until_number(&export.server, EVENTS, 900 - 18).await;
+
     let warnings = async || export.node.get("/health").await.body["warnings"].to_string();
-    assert!(warnings().await.contains("events of 2 of its 2 people"), "{}", warnings().await);
+    assert!(warnings().await.contains("events of 2 of its people"), "{}", warnings().await);
     // This request would have the same name.
     export.node.take_back("/v1/events/forget", json!({"users": ["u5", "u7"]})).await;
-    assert!(warnings().await.contains("events of 1 of its 2 people"), "{}", warnings().await);
+    assert!(warnings().await.contains("events of 1 of its people"), "{}", warnings().await);
+    drop_done(&export.node).await;
+    assert!(warnings().await.contains("events of 1 of its people"), "{}", warnings().await);
     export.node.take_back("/v1/events/forget", json!({"users": ["u6"]})).await;
     assert!(!warnings().await.contains("has failed"), "{}", warnings().await);
+    drop_done(&export.node).await;
+    assert!(!warnings().await.contains("has failed"), "{}", warnings().await);
+}
+
+/// Takes the successful deletions off the list, as fifty newer ones would.
+async fn drop_done(node: &TestNode) {
+    node.take_back("/v1/events/forget", json!({"users": ["somebody else"]})).await;
+    let (router, tenant) = (&node.node().app().router, Default::default());
+    for done in order::all(router.agreed().state(), &tenant) {
+        if done.failure.is_none() {
+            let name = &done.definition.name;
+            order::remove(router, &Default::default(), &tenant, name).await.expect("is agreed");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_file_on_the_disk_is_reported_and_holds_up_no_other_repair() {
+    let mut node = with_two_months().await;
+    node.restart_with(|config| config.lake.raw = Config::default().lake.raw).await;
+    assert!(node.post_ndjson(events(800, 900)).await.is_ok());
+    let mut export = Export::start(node, 900).await;
+    export.node.save().await;
+    export.node.stop().await;
+    flip(&export.node.dir().join("data/shards"), "events-0");
+    export.node.restart_with(|_| {}).await;
+    assert!(export.node.post_ndjson(events(900, 950)).await.is_ok());
+    until_number(&export.server, SENT, 950).await;
+    export.run(TRUNCATE).await;
+    until_warning(&export.node, &["may lack raw events", "damaged on this node's disk"]).await;
+    until_number(&export.server, EVENTS, 850).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

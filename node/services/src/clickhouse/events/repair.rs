@@ -41,8 +41,8 @@ struct Sent {
 #[derive(Default)]
 struct Leftovers {
     unfilled: u64,
-    /// Why a file that may have their events was not searched.
-    unreadable: Option<String>,
+    /// Why the events of others were not searched for, or not inserted.
+    failure: Option<Failure>,
 }
 
 /// What the comparison remembers between rounds.
@@ -131,8 +131,8 @@ impl Comparison<'_> {
         while !rest.is_empty() {
             self.repair(replicas, &scopes, cutoffs, take_batch(&mut rest), &mut leftovers).await?;
         }
-        match (leftovers.unreadable, leftovers.unfilled) {
-            (Some(why), _) => Err(Failure::lasting(why)),
+        match (leftovers.failure, leftovers.unfilled) {
+            (Some(failure), _) => Err(failure),
             (None, 0) => Ok(self.export.repaired_events.get() - before),
             (None, holes) => Err(Failure::lasting(format!(
                 "{holes} are still missing after being sent again, so something deletes or hides \
@@ -243,14 +243,19 @@ impl Comparison<'_> {
                 cutoffs,
                 forgotten.clone(),
             );
-            let outcome = resender.send(&holes, suspects).await?;
+            let outcome = resender.send(&holes, suspects).await;
             let unsent = holes.without(&outcome.sent);
             let withheld = unsent.without(&outcome.left);
             for suspect in suspects {
                 let doubt = outcome.doubt(suspect);
                 let explained = if doubt.is_some() { &withheld } else { &unsent };
                 known.searched(suspect, &outcome.sent, explained);
-                leftovers.unreadable = leftovers.unreadable.take().or(doubt);
+                // One that lasts is reported at once, so it goes first.
+                let failures = leftovers.failure.take().into_iter().chain(doubt);
+                leftovers.failure = failures.min_by_key(|failure| failure.passes);
+            }
+            if let Some(failure) = outcome.failure.filter(|_| outcome.has_insert_failed) {
+                return Err(failure);
             }
         }
         Ok(())

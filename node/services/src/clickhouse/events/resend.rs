@@ -30,13 +30,18 @@ pub struct Outcome {
     /// The holes for which no event has been found, and that are not known to be deleted.
     pub left: Arc<Numbers>,
     unreadable: Vec<(HistoryFile, String)>,
+    /// Why the search was cut short. What it has sent until then still counts.
+    pub failure: Option<Failure>,
+    /// Whether that was an insert, which would fail for other shards too.
+    pub has_insert_failed: bool,
 }
 
 impl Outcome {
     /// Why events of a block may be missing although they were not found.
-    pub fn doubt(&self, suspect: &Suspect) -> Option<String> {
-        let (_, why) = self.unreadable.iter().find(|(file, _)| may_have(file, suspect))?;
-        self.lacks(suspect).then(|| why.clone())
+    pub fn doubt(&self, suspect: &Suspect) -> Option<Failure> {
+        let unreadable = self.unreadable.iter().find(|(file, _)| may_have(file, suspect));
+        let why = unreadable.map(|(_, why)| Failure::lasting(why.clone()));
+        why.or(self.failure.clone()).filter(|_| self.lacks(suspect))
     }
 
     fn lacks(&self, suspect: &Suspect) -> bool {
@@ -50,8 +55,8 @@ fn may_have(file: &HistoryFile, Suspect { arrivals, .. }: &Suspect) -> bool {
 }
 
 /// Pins the events from a number onwards.
-pub async fn pin(export: &Export, shard: ShardId, from: u64) -> Result<Arc<RawSince>, Failure> {
-    let events = look(&export.router, shard, move |state| Arc::new(state.raw_since(from))).await;
+pub async fn pin(export: &Export, shard: ShardId, from: u64) -> Result<RawSince, Failure> {
+    let events = look(&export.router, shard, move |state| state.raw_since(from)).await;
     events.ok_or_else(|| Failure::passing(format!("shard {shard} does not answer")))
 }
 
@@ -80,13 +85,22 @@ impl<'a> Resender<'a> {
     }
 
     /// Sends the events that the shard has for the holes of these suspects.
-    pub async fn send(mut self, holes: &Numbers, suspects: &[Suspect]) -> Result<Outcome, Failure> {
-        self.outcome.left = Arc::new(holes.without(&*self.deleted().await?));
+    pub async fn send(mut self, holes: &Numbers, suspects: &[Suspect]) -> Outcome {
+        self.outcome.left = Arc::new(holes.clone());
+        if let Err(failure) = self.search(suspects).await {
+            // Events that were found but not inserted are still missing.
+            let left = Arc::new(holes.without(&self.outcome.sent));
+            self.outcome = Outcome { left, failure: Some(failure), ..self.outcome };
+        }
+        self.outcome
+    }
+
+    async fn search(&mut self, suspects: &[Suspect]) -> Result<(), Failure> {
+        self.outcome.left = Arc::new(self.outcome.left.without(&*self.deleted().await?));
         // Events may move to history files meanwhile, but never back.
         self.search_shard().await?;
         self.search_history(suspects).await?;
-        self.insert().await?;
-        Ok(self.outcome)
+        self.insert().await
     }
 
     async fn deleted(&self) -> Result<Arc<Numbers>, Failure> {
@@ -97,10 +111,14 @@ impl<'a> Resender<'a> {
         let mut from = 0;
         while let Some(hole) = self.outcome.left.stretches().iter().find(|hole| hole.1 > from) {
             let events = pin(self.export, self.shard, hole.0.max(from)).await?;
+            let (end, events) = (events.next, Arc::new(events.only_first_file()));
             let read = self.batch.add_held_events(self.shard, &events, self.chooser()).await;
-            from = read.map_err(Failure::lasting)?;
+            from = read.unwrap_or_else(|why| {
+                self.outcome.failure = Some(Failure::lasting(why));
+                events.next
+            });
             self.note_found().await?;
-            if from >= events.next {
+            if from >= end {
                 break;
             }
         }
@@ -108,7 +126,7 @@ impl<'a> Resender<'a> {
     }
 
     async fn search_history(&mut self, suspects: &[Suspect]) -> Result<(), Failure> {
-        let events = pin(self.export, self.shard, 0).await?;
+        let events = Arc::new(pin(self.export, self.shard, 0).await?);
         let mut suspects = Vec::from_iter(suspects);
         suspects.retain(|of| of.numbers.start < events.first() && self.outcome.lacks(of));
         suspects.dedup_by_key(|suspect| suspect.arrivals.clone());
@@ -116,11 +134,13 @@ impl<'a> Resender<'a> {
         files.retain(|kept| suspects.iter().any(|suspect| may_have(&kept.file, suspect)));
         files.sort_by_key(|kept| kept.file.arrived_ms);
         let mut opened = self.export.history.events_in_order(&self.export.router, files);
-        let slow = |_| Failure::passing("the history store does not answer in time");
-        while self.outcome.left.within(0, events.first()) > 0
-            && let Some((kept, open)) =
-                timeout(HISTORY_TIMEOUT, opened.next()).await.map_err(slow)?
-        {
+        while self.outcome.left.within(0, events.first()) > 0 {
+            let Ok(next) = timeout(HISTORY_TIMEOUT, opened.next()).await else {
+                let slow = Failure::passing("the history store does not answer in time");
+                self.outcome.failure.get_or_insert(slow);
+                break;
+            };
+            let Some((kept, open)) = next else { break };
             let (shard, file, choose) = (self.shard, &kept.file, self.chooser());
             let added = match open {
                 Ok(open) => self.batch.add_file(shard, &events, file, open, choose).await,
@@ -171,7 +191,9 @@ impl<'a> Resender<'a> {
         if !export.led().contains(&self.shard) {
             return Err(Failure::passing(format!("shard {} has a new leader", self.shard)));
         }
-        self.batch.take().insert(export, self.replicas).await?;
+        let inserted = self.batch.take().insert(export, self.replicas).await;
+        self.outcome.has_insert_failed = inserted.is_err();
+        inserted?;
         export.events.add(events.count());
         export.repaired_events.add(events.count());
         self.outcome.sent.join(&events);
