@@ -23,7 +23,7 @@ pub mod watch;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -52,9 +52,15 @@ const SMALL_DISK_MIB: u32 = 1_024;
 /// Maximum number of findings to keep. The first ones are the most useful.
 const FINDINGS_MAX: usize = 50;
 
-/// A query range that covers all events that a run sends.
-pub const ALL_TIME: [(&str, &str); 2] =
-    [("from", "2020-01-01T00:00:00Z"), ("to", "2100-01-01T00:00:00Z")];
+/// A query range that covers all events that a run sends. It begins five years before this one,
+/// because answers are incomplete beyond the default retention of seven.
+pub fn all_time() -> [(&'static str, &'static str); 2] {
+    static FROM: LazyLock<String> = LazyLock::new(|| {
+        let year = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC).year();
+        format!("{}-01-01T00:00:00Z", year - 5)
+    });
+    [("from", FROM.as_str()), ("to", "2100-01-01T00:00:00Z")]
+}
 
 /// Where a node listens, and where others connect to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::load::stream::{Event, NAMES, PROBE, REVENUE};
 use super::wall_clock::{step_time, wall_ms};
-use super::{ALL_TIME, Fleet};
+use super::{Fleet, all_time};
 use people::Expected;
 use truth::{Group, Tallies, Truth, compare};
 
@@ -167,7 +167,7 @@ fn question(
         query.push(("group_by", group_by.join(",")));
     }
     match range {
-        [] => query.extend(ALL_TIME.map(|(name, value)| (name, value.to_owned()))),
+        [] => query.extend(all_time().map(|(name, value)| (name, value.to_owned()))),
         range => query.extend_from_slice(range),
     }
     Question { query, labels: group_by.to_vec(), want, is_finest: false }

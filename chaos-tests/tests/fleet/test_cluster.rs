@@ -14,7 +14,7 @@ use tallymesh_chaos_tests::fleet::verify::truth::Truth;
 use tallymesh_chaos_tests::fleet::verify::verify;
 use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::watch::Watch;
-use tallymesh_chaos_tests::fleet::{ALL_TIME, Findings, Fleet, FleetOptions};
+use tallymesh_chaos_tests::fleet::{Findings, Fleet, FleetOptions, all_time};
 use tallymesh_chaos_tests::patience::Patience;
 use tallymesh_chaos_tests::process::binary;
 use tokio::time::Instant;
@@ -109,7 +109,7 @@ impl TestCluster {
     /// Counts all events through one node.
     pub async fn count(&self, node: usize, partial: &str) -> HttpOutcome {
         let mut query = vec![("metric", "*"), ("partial", partial), ("timeout_ms", "3000")];
-        query.extend(ALL_TIME);
+        query.extend(all_time());
         self.fleet.http.ask(&self.fleet.nodes[node], "/v1/query", &query, COUNT_TIME_MAX).await
     }
 

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
 use super::{Load, Outcome, What};
-use crate::fleet::ALL_TIME;
+use crate::fleet::all_time;
 use crate::fleet::load::stream::NAMES;
 use crate::fleet::node::http::{HttpOutcome, single};
 use crate::fleet::wall_clock::{step_time, wall_ms};
@@ -137,7 +137,7 @@ async fn question(
 ) {
     let (began_ms, was_victim) = (load.now_ms(), load.is_victim(node));
     let mut query = query.to_vec();
-    query.extend(ALL_TIME);
+    query.extend(all_time());
     let asked =
         load.fleet.http.ask(&load.fleet.nodes[node], "/v1/query", &query, READ_TIME_MAX).await;
     let outcome = match asked {

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::truth::Truth;
-use crate::fleet::ALL_TIME;
 use crate::fleet::Fleet;
+use crate::fleet::all_time;
 use crate::fleet::load::stream::{Event, NAMES};
 
 const STEPS: [&str; 3] = ["page_view", "click", "purchase"];
@@ -113,7 +113,7 @@ pub async fn check(fleet: &Fleet, node: usize, expected: &Expected) -> Result<us
     if expected.has_all_steps {
         let steps = STEPS.join(",");
         let asked =
-            [&ALL_TIME[..], &[("steps", steps.as_str()), ("window", WINDOW), ("grace", "0s")]]
+            [&all_time()[..], &[("steps", steps.as_str()), ("window", WINDOW), ("grace", "0s")]]
                 .concat();
         let answer = fleet.http.get_ok(&fleet.nodes[node], "/v1/funnel", &asked).await?;
         ensure!(
@@ -126,7 +126,7 @@ pub async fn check(fleet: &Fleet, node: usize, expected: &Expected) -> Result<us
         same("people by step", &people, &expected.people, expected.doubtful)?;
         values += people.len();
     }
-    let answer = fleet.http.get_ok(&fleet.nodes[node], "/v1/sessions", &ALL_TIME).await?;
+    let answer = fleet.http.get_ok(&fleet.nodes[node], "/v1/sessions", &all_time()).await?;
     let visits: u64 = answer["data"]
         .as_array()
         .context("rows")?

@@ -16,7 +16,7 @@ use tallymesh_chaos_tests::fleet::nemesis::{self, Fault};
 use tallymesh_chaos_tests::fleet::node::http::{HttpOutcome, Sent};
 use tallymesh_chaos_tests::fleet::verify::truth::Truth;
 use tallymesh_chaos_tests::fleet::verify::verify;
-use tallymesh_chaos_tests::fleet::{ALL_TIME, Fleet, FleetOptions, LOOK_EVERY};
+use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY, all_time};
 use tallymesh_chaos_tests::patience::Patience;
 use tokio::sync::watch;
 
@@ -164,7 +164,7 @@ async fn backups_made_under_faults_are_restored_into_fleets_of_other_sizes() -> 
     let ledger = &clients.context("the campaign began")?.ledger;
     for (Made { id, acked }, nodes) in backups.iter().zip([1, 2, 1, 4]) {
         let fleet = restored(nodes, dir.path(), Some(id)).await?;
-        let all = [[("metric", "*"), ("agg", "events")], ALL_TIME].concat();
+        let all = [[("metric", "*"), ("agg", "events")], all_time()].concat();
         let answer = fleet.http.get_ok(&fleet.nodes[0], "/v1/query", &all).await?;
         let events = answer["data"][0]["values"]["events"].as_u64().context("a count")?;
         eprintln!("{id} on {nodes} nodes: {events} events, {acked} were acked before it");
