@@ -35,7 +35,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, Snapshot, Vote};
 use parking_lot::Mutex;
-use tallymesh_peer::limits::BULK_STALL_MAX;
+use tallymesh_peer::limits::{BULK_STALL_MAX, MESSAGE_BYTES_MAX};
 use tallymesh_peer::names::NodeName;
 use tallymesh_peer::{Lane, PeerError, Peers, RefusalCode, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
@@ -59,6 +59,8 @@ const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(30);
 const SNAPSHOT_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before an unreachable follower is tried again.
 const UNREACHABLE_WAIT: Duration = Duration::from_millis(100);
+/// Pause before a snapshot that was too large to send is tried again.
+const TOO_LARGE_WAIT: Duration = Duration::from_secs(30);
 
 // Both ends of a stalled stream give up and retry it before the whole transfer is retried.
 const _: () = assert!(SNAPSHOT_STALL_MAX.as_millis() > 2 * BULK_STALL_MAX.as_millis());
@@ -348,6 +350,20 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
     ) -> Result<SnapshotResponse<u64>, StreamingError<ShardRaft, Fatal<u64>>> {
         let body = message::encode_snapshot(vote, &snapshot)
             .map_err(|e| StreamingError::from(NetworkError::new(&e)))?;
+        if body.len() > MESSAGE_BYTES_MAX {
+            tracing::error!(
+                shard = %self.shard,
+                member = %NodeName(self.target),
+                bytes = body.len(),
+                bytes_max = MESSAGE_BYTES_MAX,
+                "follower cannot catch up: the manifest of the snapshot is too large to send"
+            );
+            // Only a later snapshot can be smaller, and each attempt copies the manifest.
+            if let Ok(closed) = tokio::time::timeout(TOO_LARGE_WAIT, cancel).await {
+                return Err(closed.into());
+            }
+            return Err(Unreachable::new(&io::Error::from(io::ErrorKind::FileTooLarge)).into());
+        }
         let answer = self.call(RpcKind::InstallSnapshot, Lane::Normal, body, SNAPSHOT_TIME_MAX);
         let answer = tokio::select! {
             biased;
