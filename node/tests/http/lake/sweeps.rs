@@ -10,7 +10,7 @@ use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::vault::Vault;
 use tallymesh_node::backup::writer::{BackupWriter, Progress, take_all};
 use tallymesh_node::boot::Machine;
-use tallymesh_node::config::units::{ByteSize, Share};
+use tallymesh_node::config::units::{ByteSize, Keep, Share};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::clock::Clock;
@@ -37,6 +37,8 @@ impl Tight {
         let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, |config| {
             roomy(config);
             config.cluster.shards = shards;
+            // The events have fixed dates, which get older with each run.
+            config.retention.journeys = Keep::Forever;
         })
         .await;
         let lake = node.dir().join("lake");
