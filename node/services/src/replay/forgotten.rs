@@ -9,7 +9,7 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::order::{BACK_KEPT_MAX, ForgottenPerson, Order, all, catch_up, everywhere};
+use super::order::{BACK_KEPT_MAX, ForgottenPerson, Order, all, catch_up, everywhere, people_left};
 
 /// People whose events must not be exported.
 pub struct ForgottenPeople {
@@ -62,17 +62,6 @@ impl ForgottenPeople {
 
 fn requests(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
     everywhere(state).filter(|(_, order)| !order.people().is_empty())
-}
-
-/// The people of a failed request who are in no later one that has ended. If that has failed too,
-/// it stands in for this one.
-pub(super) fn people_left<'a>(
-    failed: &Order,
-    others: impl IntoIterator<Item = &'a Order>,
-) -> Vec<ForgottenPerson> {
-    let later = others.into_iter().filter(|it| !it.is_running() && it.began_ms > failed.began_ms);
-    let repeated: HashSet<_> = later.flat_map(Order::people).collect();
-    failed.people().iter().filter(|person| !repeated.contains(person)).copied().collect()
 }
 
 /// Whether a tenant has room for a request to forget these people. Failed requests are never

@@ -2,7 +2,7 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
@@ -19,7 +19,6 @@ use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::days::LeftOut;
-use super::forgotten::people_left;
 use super::uncounted::note_replayed;
 use crate::documents::replays::KIND;
 
@@ -373,6 +372,17 @@ pub async fn begin(
         })
         .await;
     Ok(())
+}
+
+/// The people of a failed request who are in no later one that has ended. If that has failed too,
+/// it stands in for this one.
+pub(super) fn people_left<'a>(
+    failed: &Order,
+    others: impl IntoIterator<Item = &'a Order>,
+) -> Vec<ForgottenPerson> {
+    let later = others.into_iter().filter(|it| !it.is_running() && it.began_ms > failed.began_ms);
+    let repeated: HashSet<_> = later.flat_map(Order::people).collect();
+    failed.people().iter().filter(|person| !repeated.contains(person)).copied().collect()
 }
 
 /// Takes people out of failed requests once they are in later ones that have ended, and removes a
