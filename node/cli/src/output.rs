@@ -16,6 +16,34 @@ use tallymesh_protocol::query::answer::{csv_field, no_formula};
 
 use crate::client::CliError;
 
+/// Asks on the terminal before something is deleted.
+///
+/// # Errors
+/// The answer is no, or there is no terminal.
+pub fn confirm(what: &str) -> Result<(), CliError> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::Failed(format!(
+            "{what} This needs a terminal for confirmation; without one, use --yes"
+        )));
+    }
+    eprint!("{what} Continue? [y/N] ");
+    let mut answer = String::new();
+    let read = std::io::stderr().flush().and_then(|()| std::io::stdin().read_line(&mut answer));
+    read.map_err(|error| CliError::Failed(error.to_string()))?;
+    let is_meant = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+    if is_meant { Ok(()) } else { Err(CliError::Failed("nothing was deleted".to_owned())) }
+}
+
+/// Quotes a word for the shell if necessary.
+pub fn quoted(word: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=".contains(c);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}
+
 /// The formats of `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {

@@ -220,6 +220,22 @@ impl Keep {
             Self::Forever => None,
         }
     }
+
+    /// Such as `6 minutes`, because `6m` is easily taken for months.
+    pub fn in_words(self) -> String {
+        let text = self.to_string();
+        let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or_default());
+        let word = match unit {
+            "s" => "second",
+            "m" => "minute",
+            "h" => "hour",
+            "d" => "day",
+            "w" => "week",
+            "y" => "year",
+            _ => return text,
+        };
+        format!("{number} {word}{}", if number == "1" { "" } else { "s" })
+    }
 }
 
 impl FromStr for Keep {

@@ -32,6 +32,7 @@ pub fn router() -> OpenApiRouter<AppState> {
 #[serde(deny_unknown_fields)]
 struct SettingsRequest {
     /// New values by setting name, as strings or numbers. All other settings are left unchanged.
+    /// A table, such as `retention.metrics`, is replaced as a whole.
     #[schema(value_type = std::collections::HashMap<String, String>)]
     set: BTreeMap<String, Value>,
     /// Version that the update is based on. The update is rejected if this version is not current.
@@ -77,6 +78,9 @@ struct SettingsChanged {
     settings: Vec<Setting>,
     /// Steps that the cluster now carries out automatically.
     steps: Vec<MoveStep>,
+    /// What is kept for a shorter time than before, in words. Older data is deleted for good, so
+    /// check this with `dry_run` first.
+    shortened: Vec<String>,
 }
 
 fn current(app: &App) -> Settings {
@@ -113,8 +117,12 @@ fn copies(text: &str) -> Result<Copies, String> {
     }
 }
 
-/// Converts a request to a change of the current settings.
-fn change_of(app: &App, request: &SettingsRequest) -> Result<SettingsChange, String> {
+/// Converts a request to a change of the current settings, and describes the retentions that it
+/// shortens.
+fn change_of(
+    app: &App,
+    request: &SettingsRequest,
+) -> Result<(SettingsChange, Vec<String>), String> {
     let text = |value: &Value| {
         value.as_str().map_or_else(|| value.to_string(), str::to_owned).trim().to_owned()
     };
@@ -128,17 +136,19 @@ fn change_of(app: &App, request: &SettingsRequest) -> Result<SettingsChange, Str
         ..SettingsChange::default()
     };
     if set.is_empty() {
-        return Ok(change);
+        return Ok((change, Vec::new()));
     }
     let agreed = app.router.agreed();
-    let config = Config::of_cluster(&agreed).with_shared(&set).map_err(|e| e.to_string())?;
-    Ok(SettingsChange {
+    let before = Config::of_cluster(&agreed);
+    let config = before.with_shared(&set).map_err(|e| e.to_string())?;
+    let change = SettingsChange {
         // The new values were validated against this version of the settings.
         from_version: request.version.or(Some(agreed.state().settings_version)),
         shards: Some(config.shard_settings()),
         intake: Some(config.intake_settings()),
         ..change
-    })
+    };
+    Ok((change, config.retention.shortened_since(&before.retention)))
 }
 
 /// Get the cluster's settings
@@ -178,7 +188,7 @@ async fn change_settings(
     body: Body,
 ) -> Result<Json<SettingsChanged>, HttpProblem> {
     let request: SettingsRequest = json_body(body).await?;
-    let change =
+    let (change, shortened) =
         change_of(&app, &request).map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     let steps = app
         .router
@@ -191,5 +201,6 @@ async fn change_settings(
         version,
         settings,
         steps: named(&app, &steps),
+        shortened,
     }))
 }

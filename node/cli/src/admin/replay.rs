@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::{CliError, Client, ServerArgs, in_path};
 use crate::output::progress::{Progress, Unit};
-use crate::output::{Format, OutputArgs, grouped, print_json, print_text};
+use crate::output::{Format, OutputArgs, grouped, print_json, print_text, quoted};
 
 /// How often the node is asked for its progress.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
@@ -91,10 +91,13 @@ pub async fn keep(
         .await?;
     let done = follow(client, kept["replay"].clone()).await?;
     tell(&done, format)?;
-    eprintln!(
-        "Query it by its name: tallymesh query --metric {}",
-        text(&kept["definition"]["name"])
-    );
+    // A filter becomes a dimension of the metric, so it is still needed for the same answer.
+    let options = asked.iter().filter(|(name, _)| ["filter", "group_by", "agg"].contains(name));
+    let options: String = options
+        .map(|(name, value)| format!(" --{} {}", name.replace('_', "-"), quoted(value)))
+        .collect();
+    let metric = quoted(text(&kept["definition"]["name"]));
+    eprintln!("Query it by its name: tallymesh query --metric {metric}{options}");
     Ok(())
 }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::plan::{NodePlan, Plan};
 use crate::client::CliError;
+use crate::output::quoted;
 
 /// Nodes that have not stopped within this time are killed.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
@@ -148,16 +149,6 @@ fn read_end(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-/// Quotes a word for the shell if necessary.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }
 
 /// Describes how a process ended.

@@ -1,6 +1,7 @@
 //! Converts `[retention]` to and from the settings that a cluster has agreed on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaState;
@@ -13,6 +14,8 @@ use crate::units::{Keep, Period};
 /// Maximum number of metrics or tenants with a retention of their own. Every query consults this
 /// list.
 const EXCEPTIONS_MAX: usize = 1_000;
+/// Maximum number of shortened retentions that are described.
+const SHORTENED_MAX: usize = 100;
 const RAW_MIN: Keep = Keep::For(Period::hours(1));
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -57,6 +60,49 @@ impl Default for Retention {
             metrics: BTreeMap::new(),
             tenants: BTreeMap::new(),
         }
+    }
+}
+
+impl Retention {
+    /// Describes what is kept for a shorter time than `before`, such as "raw events of the metric
+    /// `buy` are kept for 30 days instead of 1 year". That includes exceptions that were left out.
+    pub fn shortened_since(&self, before: &Self) -> Vec<String> {
+        let told = |what: &str, (before, after): (u64, u64)| {
+            let (from, to) = (keep(before).in_words(), keep(after).in_words());
+            (after < before).then(|| format!("{what} are kept for {to} instead of {from}"))
+        };
+        let (old, new) = (to_cluster(before), to_cluster(self));
+        let changes = |tenant: &str, metric: &str| {
+            let (old, new) = (old.of(tenant, metric), new.of(tenant, metric));
+            [(old.raw, new.raw), (old.minute, new.minute), (old.hour, new.hour), (old.day, new.day)]
+        };
+        let kinds = ["raw events", "counts by minute", "counts by hour", "counts by day"];
+        let general = changes("", "");
+        let mut lines =
+            Vec::from_iter(kinds.iter().zip(general).filter_map(|(of, ms)| told(of, ms)));
+        lines.extend(told("journey rows", (ms(before.journeys), ms(self.journeys))));
+        let tenants = BTreeSet::from_iter(old.tenants.keys().chain(new.tenants.keys()));
+        let metrics = BTreeSet::from_iter(old.metrics.keys().chain(new.metrics.keys()));
+        let mut add =
+            |whose: fmt::Arguments<'_>, own: [(u64, u64); 4], wider: &[[(u64, u64); 4]]| {
+                for at in (0..kinds.len()).filter(|at| wider.iter().all(|of| of[*at] != own[*at])) {
+                    if lines.len() < SHORTENED_MAX {
+                        lines.extend(told(&format!("{} of {whose}", kinds[at]), own[at]));
+                    }
+                }
+            };
+        for metric in &metrics {
+            add(format_args!("the metric `{metric}`"), changes("", metric), &[general]);
+        }
+        for tenant in &tenants {
+            let of_tenant = changes(tenant, "");
+            add(format_args!("the tenant `{tenant}`"), of_tenant, &[general]);
+            for metric in &metrics {
+                let (own, wider) = (changes(tenant, metric), [of_tenant, changes("", metric)]);
+                add(format_args!("the metric `{metric}` in `{tenant}`"), own, &wider);
+            }
+        }
+        lines
     }
 }
 
@@ -220,6 +266,20 @@ fn check_exceptions(
 #[cfg(test)]
 mod tests {
     use crate::Config;
+
+    #[test]
+    fn a_metric_that_falls_back_to_its_tenant_is_kept_for_less_time() {
+        let of = |text: &str| toml::from_str::<super::Retention>(text).expect("valid");
+        let tenants = r#"tenants = { trial = { day = "3y" } }"#;
+        let before = of(&format!("{tenants}\nmetrics = {{ buy = {{ day = \"7y\" }} }}"));
+        let told = |grain| {
+            format!(
+                "counts by {grain} of the metric `buy` in `trial` are kept for 3 years instead of \
+                 7 years"
+            )
+        };
+        assert_eq!(of(tenants).shortened_since(&before), ["hour", "day"].map(told));
+    }
 
     #[test]
     fn own_times_are_checked_and_raise_what_shards_keep() {

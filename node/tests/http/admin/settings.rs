@@ -7,7 +7,7 @@ use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{Grain, HOUR_MS, rfc3339};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use crate::http::harness::{TestNode, answer, in_time};
+use crate::http::harness::{TestNode, answer, in_time, run_command};
 
 async fn setting(node: &TestNode, name: &str) -> Value {
     let settings = node.get("/v1/settings").await.body;
@@ -46,6 +46,29 @@ async fn what_the_cluster_agreed_on_counts_whatever_the_file_says_later() {
     node.restart_with(|_| {}).await;
     assert_eq!(setting(&node, "ingest.future_tolerance").await, "3h", "it is kept");
     assert_eq!(node.get("/v1/cluster").await.body["nodes"][0]["config_drift"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_asks_before_a_retention_gets_shorter_even_by_omission() {
+    let node = TestNode::start().await;
+    let set = async |words: &[&str]| {
+        run_command(&[&["cluster", "settings"], words].concat(), &node.url("")).await
+    };
+    assert_eq!(set(&[r#"retention.metrics={ buy = { raw = "1y" } }"#]).await.0, 0);
+    let other = r#"retention.metrics={ debug = { day = "forever" } }"#;
+    let (code, said) = set(&[other, "retention.minute=360m"]).await;
+    assert_eq!(
+        Vec::from_iter(said.lines().filter(|line| line.starts_with("Shorter"))),
+        [
+            "Shorter: counts by minute are kept for 6 hours instead of 2 years.",
+            "Shorter: raw events of the metric `buy` are kept for 30 days instead of 1 year.",
+        ],
+    );
+    assert!(code == 1 && said.contains("--yes"), "{said}");
+    assert_eq!(set(&[other, "--dry-run"]).await.0, 0);
+    assert!(setting(&node, "retention.metrics").await.to_string().contains("buy"));
+    assert_eq!(set(&[other, "--yes"]).await.0, 0);
+    assert!(!setting(&node, "retention.metrics").await.to_string().contains("buy"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::moves::show_steps;
 use crate::client::{CliError, Client, ServerArgs};
-use crate::output::{Format, OutputArgs, Table, print_json};
+use crate::output::{Format, OutputArgs, Table, confirm, print_json, printable};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,8 +21,11 @@ Examples:
   Keep one replica per node, up to three:
     tallymesh cluster settings replication=auto
 
-  Keep per-minute and hourly counts for longer:
-    tallymesh cluster settings retention.minute=180d retention.hour=3y";
+  Keep counts for longer:
+    tallymesh cluster settings retention.minute=3y retention.hour=10y retention.day=10y
+
+A shorter retention deletes data for good, so you are asked first. A table such as retention.metrics \
+is replaced as a whole.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -30,9 +33,12 @@ pub struct SettingsArgs {
     /// Settings to change; omit to list all settings
     #[arg(value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// Show what would be moved, without changing anything
+    /// Show what would be moved or deleted, without changing anything
     #[arg(long, requires = "set")]
     dry_run: bool,
+    /// Do not ask for confirmation when a retention gets shorter
+    #[arg(long, short = 'y', requires = "set", conflicts_with = "dry_run")]
+    yes: bool,
     #[command(flatten)]
     server: ServerArgs,
     #[command(flatten)]
@@ -61,15 +67,32 @@ pub async fn run(args: SettingsArgs) -> Result<(), CliError> {
         })?;
         set.insert(name.trim().to_owned(), json!(value.trim()));
     }
-    let body = json!({ "set": set, "dry_run": args.dry_run });
-    let answer: Value = client
-        .json(client.send(client.request(Method::PUT, "/v1/settings").json(&body)).await?)
-        .await?;
+    let put = async |dry_run: bool, version: &Value| -> Result<Value, CliError> {
+        let body = json!({ "set": set, "dry_run": dry_run, "version": version });
+        let request = client.request(Method::PUT, "/v1/settings").json(&body);
+        client.json(client.send(request).await?).await
+    };
+    let mut answer = put(!args.yes, &Value::Null).await?;
+    let shortened = answer["shortened"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let shortened = Vec::from_iter(shortened.map(printable));
+    shortened.iter().for_each(|line| eprintln!("Shorter: {line}."));
+    if !args.yes && !args.dry_run {
+        let mut version = Value::Null;
+        // An older node does not say what gets shorter.
+        let is_unknown =
+            answer["shortened"].is_null() && set.keys().any(|name| name.starts_with("retention."));
+        if is_unknown || !shortened.is_empty() {
+            confirm("Data that is past its new retention will be deleted for good.")?;
+            version = answer["version"].take();
+        }
+        answer = put(false, &version).await?;
+    }
     if args.output.format == Format::Json {
         return print_json(&answer);
     }
     // Most settings move no data, so an empty plan is not worth mentioning.
-    if args.dry_run || answer["steps"].as_array().is_some_and(|steps| !steps.is_empty()) {
+    let is_silent = args.dry_run && shortened.is_empty();
+    if is_silent || answer["steps"].as_array().is_some_and(|steps| !steps.is_empty()) {
         show_steps(&answer, args.output.format)?;
     }
     if !args.dry_run && args.output.format == Format::Table {

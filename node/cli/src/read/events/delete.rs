@@ -1,6 +1,5 @@
 //! `tallymesh events delete`: removes events from all counts, or forgets users.
 
-use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use reqwest::Method;
@@ -9,7 +8,7 @@ use serde_json::{Value, json};
 use crate::admin::replay::report_waiting;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::progress::{Progress, Unit};
-use crate::output::{Format, OutputArgs, grouped, print_json, print_text};
+use crate::output::{Format, OutputArgs, confirm, grouped, print_json, print_text};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Maximum number of lines printed for the list of days.
@@ -62,7 +61,7 @@ pub struct DeleteArgs {
     #[arg(
         long,
         value_name = "ID",
-        conflicts_with_all = ["import", "event", "from", "filter", "dry_run"]
+        conflicts_with_all = ["import", "event", "from", "to", "filter", "dry_run"]
     )]
     user: Vec<String>,
     /// Only show how many events would be removed
@@ -89,7 +88,8 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
     if !args.user.is_empty() {
         if !args.yes {
             confirm(&format!(
-                "All events and the profile of {} will be deleted for good.",
+                "All events with the user id or anonymous id {}, and the profiles, will be deleted \
+                 for good.",
                 args.user.join(", ")
             ))?;
         }
@@ -130,21 +130,6 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
     show(&done)
 }
 
-/// Asks for confirmation on the terminal.
-fn confirm(what: &str) -> Result<(), CliError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::Failed(format!(
-            "{what} This needs a terminal for confirmation; without one, use --yes"
-        )));
-    }
-    eprint!("{what} Continue? [y/N] ");
-    let mut answer = String::new();
-    let read = std::io::stderr().flush().and_then(|()| std::io::stdin().read_line(&mut answer));
-    read.map_err(|error| CliError::Failed(error.to_string()))?;
-    let is_meant = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
-    if is_meant { Ok(()) } else { Err(CliError::Failed("nothing was deleted".to_owned())) }
-}
-
 /// Shows the progress until the deletion is complete.
 async fn follow(client: &Client, begun: Value) -> Result<Value, CliError> {
     let total = begun["to_read"].as_u64().filter(|events| *events > 0);
@@ -156,9 +141,11 @@ async fn follow(client: &Client, begun: Value) -> Result<Value, CliError> {
         let found =
             all["data"].as_array().into_iter().flatten().find(|one| one["name"] == begun["name"]);
         now = found.cloned().ok_or_else(|| {
-            // People with many events are forgotten in several passes.
-            let is_partial = !now["keeps"].is_null() && now["events"] != 0;
-            let what = if is_partial { "some events were deleted" } else { "nothing was deleted" };
+            // People are forgotten in passes, and one may have ended since the last look.
+            let what = match now["keeps"] {
+                Value::Null => "nothing was deleted",
+                _ => "their profiles are gone, and some of their events may be",
+            };
             CliError::Failed(format!("the deletion was cancelled: {what}"))
         })?;
         let read = now["read"].as_u64().unwrap_or_default();
@@ -207,7 +194,8 @@ fn describe(deletion: &Value) -> String {
         deletion["stays"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if !stays.is_empty() {
         out += &format!(
-            "Except from {}: events do not record the profile that their user had at the time.\n",
+            "Except from {}: these count by profiles, or hold counts of an earlier definition. For \
+             the latter, `tallymesh replay` counts everything by the present one.\n",
             stays.join(", ")
         );
     }
