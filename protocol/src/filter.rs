@@ -137,9 +137,28 @@ impl Filter {
         Ok(Self { dimension, negated, values: Vec::new(), like })
     }
 
+    /// Whether this also applies to the ids of raw events. Events may have a property `event_id` as
+    /// well, for example in ticketing, so either can match. Metrics know only the property.
+    pub fn is_on_event_id(&self) -> bool {
+        self.dimension == "event_id"
+    }
+
     /// Whether a value of the dimension passes the filter.
     pub fn matches(&self, value: Option<&str>) -> bool {
         passes(self.negated, &self.values, self.like.as_ref(), value)
+    }
+
+    /// Whether the value of a stored event passes the filter. Values are compared as numbers,
+    /// because the same number can be written in different ways.
+    pub fn matches_number(&self, value: Option<f64>) -> bool {
+        if self.like.is_some() {
+            return self.matches(value.map(|value| value.to_string()).as_deref());
+        }
+        let is_it = |text: &Option<String>| match text {
+            None => value.is_none(),
+            Some(text) => value.is_some() && text.parse().ok() == value,
+        };
+        self.values.iter().any(is_it) != self.negated
     }
 }
 

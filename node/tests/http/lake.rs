@@ -273,6 +273,57 @@ async fn raw_events_leave_as_well_and_are_found_where_they_went() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn long_texts_and_event_ids_are_filtered_alike_in_memory_and_in_files() {
+    let mut node = TestNode::start_with(roomy).await;
+    let crash = |n: usize| {
+        let stack = format!("{}: {}{n}", ["TypeError", "Timeout"][n / 40], "x".repeat(1_100));
+        json!({
+            "event": "crash", "event_id": format!("c{n}"), "timestamp": "2026-01-01T00:00:00Z",
+            "properties": {"stack": stack, "event_id": format!("concert{}", n % 2), "tags": ["a"]}
+        })
+    };
+    let crashes = json!(Vec::from_iter((0..50).map(crash)));
+    assert!(node.post_json("/v1/events", &crashes).await.is_ok());
+    send(&node, 0, 40_000).await;
+    const CRASHES: &str = "metric=crash&from=2026-01-01&to=2026-01-02";
+    let check = async |node: &TestNode, sources: Value| {
+        for (filter, right) in [
+            ("stack^=TypeError", 40),
+            ("!stack*=TypeError", 10),
+            ("stack*=other", 0),
+            ("stack:__other__", 50),
+            ("!stack:__other__", 0),
+            ("event_id:c3|c4", 2),
+            ("!event_id:c3", 49),
+            ("event_id:concert1", 25),
+            ("event_id:none", 0),
+            ("properties.event_id:c3", 0),
+        ] {
+            let listed = node.get(&format!("/v1/events?{CRASHES}&filter={filter}")).await.body;
+            assert_eq!(listed["data"].as_array().map(Vec::len), Some(right), "{filter}");
+            assert!(right == 0 || listed["receipt"]["sources"] == sources, "{filter}");
+            let counted = node.get(&format!("/v1/query?{CRASHES}&filter={filter}")).await;
+            let count = counted.body["data"][0]["values"]["count"].as_u64().unwrap_or_default();
+            assert_eq!((counted.status, count), (200, right as u64), "{filter}: {counted:?}");
+        }
+        let stacks = node.get(&format!("/v1/query?{CRASHES}&agg=unique(stack)")).await.body;
+        assert_eq!(stacks["data"][0]["values"]["unique"], 50, "{stacks}");
+        let tags = node.get(&format!("/v1/query?{CRASHES}&group_by=tags")).await.body;
+        assert!(tags["detail"].to_string().contains("`tags` holds lists"), "{tags}");
+    };
+    check(&node, json!(["raw"])).await;
+    let lake = tempfile::tempdir().expect("a directory");
+    let url = lake.path().display().to_string();
+    node.restart_with(|config| (config.lake.raw, config.lake.url) = (ByteSize::mib(1), url)).await;
+    node.until("tallymesh_history_files_stored_total", |files| files >= 1.0).await;
+    check(&node, json!(["raw", "files"])).await;
+    let one = json!({"from": "2026-01-01", "to": "2026-01-02", "filter": ["event_id:c3"]});
+    assert_eq!(node.take_back("/v1/events/delete", one).await["events"], 1);
+    let left = node.get(&format!("/v1/query?{CRASHES}")).await.body;
+    assert_eq!(left["data"][0]["values"]["count"], 49, "{left}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_takes_nothing_shows_in_health_and_hinders_nobody() {
     let with = |config: &mut Config| {
         crowded(config);

@@ -319,6 +319,10 @@ impl EventsQuery {
                 format!("there is no parameter `{name}` here; there are {}", PARAMETERS.join(", "));
             return Err(bad(name, detail).did_you_mean(nearest(name, PARAMETERS)));
         }
+        // An unset variable in a script must not export everybody's events.
+        if pairs.iter().any(|(name, text)| name == "user" && text.is_empty()) {
+            return Err(bad("user", "`user` is empty: give an id, or leave it out"));
+        }
         let (user, search) = (take(&mut pairs, "user")?, take(&mut pairs, "search")?);
         let says = |name: &str| pairs.iter().any(|(said, text)| said == name && !text.is_empty());
         let defaults = [

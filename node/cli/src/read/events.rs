@@ -27,7 +27,8 @@ Examples:
     tallymesh events --filter plan:pro --limit 10000 -o json | jq -r .user_id
 
 The newest events come first. You can filter by any property or id. --metric and the range select \
-                        exactly the events that `tallymesh query` counts.";
+                        the events that `tallymesh query` counts, except that a query rounds its \
+                        range to minutes.";
 
 /// Find the events behind a number.
 #[derive(Debug, clap::Args)]

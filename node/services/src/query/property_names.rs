@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-use serde_json::value::RawValue;
+use serde_json::{Map, Value};
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::Answer;
@@ -49,7 +48,8 @@ impl Run {
             .zip(prepared.group_names())
             .filter(|(_, name)| has_none || is_null(name))
             .map(|(field, _)| ("group_by", field));
-        let filtered = read.filters.iter().map(|filter| ("filter", &filter.dimension));
+        let filtered = read.filters.iter().filter(|filter| !filter.is_on_event_id());
+        let filtered = filtered.map(|filter| ("filter", &filter.dimension));
         let has_no = |is_wanted: fn(&str) -> bool| {
             let mut values = answer
                 .data
@@ -115,9 +115,21 @@ impl Run {
 }
 
 fn unknown_property(parameter: &str, name: &str, events: &[FoundEvent]) -> Problem {
-    let properties =
-        events.iter().filter_map(|event| names_in(event.record.properties.as_deref()?));
-    let names: BTreeSet<String> = properties.flatten().collect();
+    let asked = name.strip_prefix("properties.").unwrap_or(name);
+    let refused = |detail| Problem::new(ErrorCode::UnknownDimension, detail).field(parameter);
+    let properties = events.iter().filter_map(|event| event.record.properties.as_deref());
+    let properties: Vec<Map<String, Value>> =
+        properties.filter_map(|json| serde_json::from_str(json.get()).ok()).collect();
+    let is_nested = |value: &Value| value.is_array() || value.is_object();
+    if properties.iter().any(|of_event| of_event.get(asked).is_some_and(is_nested)) {
+        return refused(format!(
+            "`{asked}` holds lists or objects, and queries read only texts, numbers and booleans: \
+             use SQL, or `search` to find events"
+        ));
+    }
+    let members = properties.into_iter().flatten();
+    let names: BTreeSet<String> =
+        members.filter(|(_, value)| !value.is_null()).map(|(name, _)| name).collect();
     let list =
         names.iter().take(NAMES_SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     let there = if list.is_empty() {
@@ -125,16 +137,10 @@ fn unknown_property(parameter: &str, name: &str, events: &[FoundEvent]) -> Probl
     } else {
         format!("some have {list}")
     };
-    let asked = name.strip_prefix("properties.").unwrap_or(name);
-    Problem::new(ErrorCode::UnknownDimension, format!("no event in this time range has `{asked}`"))
-        .naming(&format!("; {there}"))
-        .field(parameter)
-        .did_you_mean(nearest(asked, names.iter().map(String::as_str)))
-}
-
-fn names_in(properties: &RawValue) -> Option<Vec<String>> {
-    match serde_json::from_str(properties.get()).ok()? {
-        Value::Object(members) => Some(members.into_iter().map(|(name, _)| name).collect()),
-        _ => None,
+    if name == "event_id" {
+        return refused("`event_id` can only be used in filters".to_owned());
     }
+    refused(format!("no event in this time range has `{asked}`"))
+        .naming(&format!("; {there}"))
+        .did_you_mean(nearest(asked, names.iter().map(String::as_str)))
 }

@@ -183,8 +183,25 @@ pub(crate) fn write_properties(
     let has_any = out.len() > begin + 2;
     if !has_any {
         out.truncate(begin);
+    } else if let Some(visitor) = visitor.filter(|_| text.contains("null")) {
+        fill_nulls(event, visitor, begin, out);
     }
     has_any
+}
+
+/// Repeats data about the visitor at the end of the object that begins at `begin`, where the event
+/// has null for it. Metrics have counted the event by that data.
+fn fill_nulls(event: &Event<'_>, visitor: &Visitor, begin: usize, out: &mut Vec<u8>) {
+    for (name, known) in visitor.properties(event).filter(|(name, _)| event.raw.contains(name)) {
+        let mut is_null = false;
+        each_member(std::str::from_utf8(&out[begin..]).unwrap_or_default(), |key, value, _| {
+            is_null = if key == name { value == Member::Null } else { is_null };
+        });
+        if is_null {
+            out.pop();
+            out.extend_from_slice(format!(",\"{name}\":{}}}", Value::from(known)).as_bytes());
+        }
+    }
 }
 
 pub(super) fn scalar_text(token: Token, text: &str) -> Option<Cow<'_, str>> {
@@ -198,6 +215,10 @@ pub(super) fn scalar_text(token: Token, text: &str) -> Option<Cow<'_, str>> {
 
 /// The `value` field as JSON text.
 pub(super) fn value_text<'e>(event: &Event<'e>) -> Option<Cow<'e, str>> {
+    // A stored event does not keep the original text of its value.
+    if event.raw.is_empty() {
+        return event.value.map(|value| Cow::Owned(value.to_string()));
+    }
     let mut last = Token::default();
     visit(event.raw, 0, |key, value| {
         if Field::of(key.as_bytes()) == Some(Field::Value) {

@@ -4,11 +4,13 @@ use std::borrow::Cow;
 
 use super::ShardEventsQuery;
 use super::search::Search;
+use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
 use crate::event::Event;
 use crate::event::parse::{PropertyNames, PropertyReader, bounded, field_text};
 use crate::filter::Filter;
 use crate::key::{KeyView, MetricKind};
+use crate::limits::DIMENSION_BYTES_MAX;
 
 /// Which text fields of events are needed besides name, time, value and properties. Ids make up
 /// most of an event's size, and need not be decoded if nothing reads them.
@@ -54,6 +56,8 @@ enum Field {
     Known(FieldRef),
     /// Index among the properties that are read.
     Property(usize),
+    /// The same, or else the event's own id. Only filters use it; see [`Filter::is_on_event_id`].
+    PropertyOrId(usize),
 }
 
 impl Field {
@@ -82,7 +86,10 @@ impl<'q> EventMatcher<'q> {
         let filters = asked
             .filters
             .iter()
-            .map(|filter| (Field::of(&filter.dimension, &mut properties), filter))
+            .map(|filter| match Field::of(&filter.dimension, &mut properties) {
+                Field::Property(at) if filter.is_on_event_id() => (Field::PropertyOrId(at), filter),
+                field => (field, filter),
+            })
             .collect();
         let fields = fields.iter().map(|name| Field::of(name, &mut properties)).collect();
         let search = asked.search.as_deref().map(Search::new);
@@ -98,7 +105,7 @@ impl<'q> EventMatcher<'q> {
         let mut read = TextsRead { people: self.asked.user.is_some(), ..TextsRead::default() };
         for field in self.filters.iter().map(|(field, _)| field).chain(&self.fields) {
             match field {
-                Field::Known(FieldRef::SchemaVersion) => read.ids = true,
+                Field::Known(FieldRef::SchemaVersion) | Field::PropertyOrId(_) => read.ids = true,
                 Field::Known(FieldRef::UserId | FieldRef::AnonymousId) => read.people = true,
                 Field::Known(FieldRef::SessionId) => read.sessions = true,
                 Field::Known(FieldRef::Source | FieldRef::DeviceType | FieldRef::CountryCode) => {
@@ -121,6 +128,12 @@ impl<'q> EventMatcher<'q> {
         self.search.is_none().then(|| self.properties.all().to_vec())
     }
 
+    /// Whether a filter needs properties, so that an event that was stored without them cannot be
+    /// judged.
+    pub fn filters_by_properties(&self) -> bool {
+        self.filters.iter().any(|(field, _)| matches!(field, Field::Property(_)))
+    }
+
     /// Returns what the matcher looks at, or `None` if that includes something that few events
     /// share, such as an id. `number` is the index of a field that is only read with
     /// [`Self::number`]; if that is the event's own value, it is left to the caller.
@@ -137,16 +150,21 @@ impl<'q> EventMatcher<'q> {
                 Field::Known(FieldRef::Source) => deciding.dimensions[0] = true,
                 Field::Known(FieldRef::DeviceType) => deciding.dimensions[1] = true,
                 Field::Known(FieldRef::CountryCode) => deciding.dimensions[2] = true,
-                Field::Known(_) => return None,
+                Field::Known(_) | Field::PropertyOrId(_) => return None,
                 Field::Property(_) => {}
             }
         }
         Some(deciding)
     }
 
-    /// The text of an additional field, by its index. `event` must be the one that was matched
-    /// last.
+    /// The text of an additional field, by its index, as a dimension: one that is too long is
+    /// `__other__`. `event` must be the one that was matched last.
     pub fn text<'e>(&self, field: usize, event: &'e Event<'_>) -> Option<Cow<'e, str>> {
+        self.whole_text(field, event).map(bounded)
+    }
+
+    /// Like [`Self::text`], however long it is.
+    pub fn whole_text<'e>(&self, field: usize, event: &'e Event<'_>) -> Option<Cow<'e, str>> {
         self.fields.get(field).and_then(|field| self.text_of(field, event))
     }
 
@@ -155,20 +173,15 @@ impl<'q> EventMatcher<'q> {
         match self.fields.get(field)? {
             Field::Known(FieldRef::Value) => event.value,
             Field::Known(_) => None,
-            Field::Property(at) => self.reader.number(*at, event),
+            Field::Property(at) | Field::PropertyOrId(at) => self.reader.number(*at, event),
         }
     }
 
     fn text_of<'e>(&self, field: &Field, event: &'e Event<'_>) -> Option<Cow<'e, str>> {
         match field {
-            // A stored event does not keep the original text of its value.
-            Field::Known(FieldRef::Value) if event.raw.is_empty() => {
-                event.value.map(|value| Cow::Owned(value.to_string()))
-            }
             Field::Known(known) => field_text(event, known),
-            Field::Property(at) => self.reader.text(*at, event),
+            Field::Property(at) | Field::PropertyOrId(at) => self.reader.text(*at, event),
         }
-        .map(bounded)
     }
 
     /// Whether events with this home key can match: the tenant is the same, and the name is
@@ -196,8 +209,20 @@ impl<'q> EventMatcher<'q> {
             self.reader.look_for(&self.properties, event);
         }
         let passes = |(field, filter): &(Field, &Filter)| match field {
-            Field::Known(FieldRef::Value) => is_number(filter, event.value),
-            field => filter.matches(self.text_of(field, event).as_deref()),
+            Field::Known(FieldRef::Value) => filter.matches_number(event.value),
+            field => {
+                let text = self.text_of(field, event);
+                let also = match field {
+                    Field::PropertyOrId(_) => event.event_id.as_deref(),
+                    // A click on the group `__other__` has to find the events behind it.
+                    _ if filter.like.is_none() && text.as_deref().is_some_and(is_long) => {
+                        Some(OTHER)
+                    }
+                    _ => None,
+                };
+                let is_meant = |text| filter.matches(text) != filter.negated;
+                (is_meant(text.as_deref()) || (also.is_some() && is_meant(also))) != filter.negated
+            }
         };
         if !self.filters.iter().all(passes) {
             return false;
@@ -206,15 +231,6 @@ impl<'q> EventMatcher<'q> {
     }
 }
 
-/// Whether a numeric value passes the filter. Values are compared as numbers, because the same
-/// number can be written in different ways.
-fn is_number(filter: &Filter, value: Option<f64>) -> bool {
-    if filter.like.is_some() {
-        return filter.matches(value.map(|value| value.to_string()).as_deref());
-    }
-    let is_it = |text: &Option<String>| match text {
-        None => value.is_none(),
-        Some(text) => value.is_some() && text.parse().ok() == value,
-    };
-    filter.values.iter().any(is_it) != filter.negated
+fn is_long(text: &str) -> bool {
+    text.len() > DIMENSION_BYTES_MAX
 }

@@ -66,6 +66,11 @@ fn the_events_of_a_defined_metric_are_those_that_it_counts() {
 }
 
 #[test]
+fn an_empty_user_does_not_stand_for_everybody() {
+    assert_eq!(query("user=").expect_err("refused").field.as_deref(), Some("user"));
+}
+
+#[test]
 fn text_search_covers_all_fields_and_ignores_case() {
     let event = r#"{"event":"error_occurred","user_id":"Ada","value":12.50,"properties":{"message":"Zeit\u00fcberschreitung: \"TIMEOUT\"","code":504}}"#;
     let event = parse_event(event).expect("valid");

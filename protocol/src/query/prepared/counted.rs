@@ -36,12 +36,15 @@ impl PreparedQuery {
             || wants.quantiles
             || read.is_exact
             || read.as_of_ms.is_some()
-            || read.users_of.is_some();
+            || read.users_of.is_some()
+            || read.filters.iter().any(Filter::is_on_event_id);
         let events = read.names.as_ref().filter(|_| !needs_events)?;
         let found =
             |defined: &CompiledDefinition| -> Option<(Vec<DimensionRef>, Vec<DimensionFilter>)> {
                 let own = &defined.definition.event;
+                // Deletions leave the counts of a metric that uses profiles.
                 let counts_all = defined.filters.is_empty()
+                    && !defined.definition.uses_profiles()
                     && own.iter().all(|event| events.contains(event))
                     && events.iter().all(|event| own.contains(event));
                 let group_by = read

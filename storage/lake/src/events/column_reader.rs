@@ -216,14 +216,22 @@ pub(super) struct Early<'a> {
 }
 
 impl<'a> Early<'a> {
-    /// Returns the filters that can be evaluated early.
+    /// Returns the filters that can be evaluated early in a row group.
     pub fn of(
         filters: &'a [Filter],
         file: &SerializedFileReader<Bytes>,
         own: &[OwnColumn],
+        group: usize,
     ) -> Vec<Self> {
         let fields = file.metadata().file_metadata().schema().get_fields();
         let usual = |name: &str| fields.iter().position(|field| field.name() == name);
+        // Events that were stored without their properties must be seen, so that the answer can say
+        // that it is incomplete.
+        let omitted = usual("properties_omitted")
+            .and_then(|at| file.metadata().row_group(group).column(at).statistics());
+        if matches!(omitted, Some(Statistics::Boolean(known)) if known.max_opt() == Some(&true)) {
+            return Vec::new();
+        }
         let early = |filter: &'a Filter| {
             let at = match FieldRef::parse(&filter.dimension) {
                 FieldRef::Property(name) | FieldRef::Profile(name) => own
@@ -239,7 +247,7 @@ impl<'a> Early<'a> {
             };
             at.map(|at| Self { filter, at })
         };
-        filters.iter().filter_map(early).collect()
+        filters.iter().filter(|filter| !filter.is_on_event_id()).filter_map(early).collect()
     }
 
     /// Whether a row group may have matching events, judging by its statistics.

@@ -90,7 +90,7 @@ impl ParquetEvents {
         has_name: &dyn Fn(&str) -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), Stopped> {
-        let early = Early::of(looked.filters, &self.file, &self.own);
+        let early = Early::of(looked.filters, &self.file, &self.own, group);
         if !self.may_be_of(group, times)
             || !early.iter().all(|early| early.may_pass(self.file.metadata().row_group(group)))
         {

@@ -141,7 +141,8 @@ impl Counter<'_> {
         let Some(keys) = self.identities.as_ref().filter(|_| self.wants.users) else { return 0 };
         let user = match (&self.read.users_of, &event.user_id, &event.anonymous_id) {
             (Some(_), ..) => {
-                self.matcher.text(self.read.fields.len() + 1, event).map(|text| keys.user(&text))
+                let text = self.matcher.whole_text(self.read.fields.len() + 1, event);
+                text.map(|text| keys.user(&text))
             }
             (None, Some(id), _) => Some(keys.user(id)),
             (None, None, id) => id.as_ref().map(|id| keys.anonymous(id)),
@@ -186,8 +187,10 @@ impl Tally for Counter<'_> {
 
     #[inline]
     fn add(&mut self, verdict: &Verdict, row: &Row) -> Result<(), ScanStopped> {
+        if row.is_cut {
+            self.is_cut |= verdict.group.is_some() || self.matcher.filters_by_properties();
+        }
         let Some(group) = verdict.group else { return Ok(()) };
-        self.is_cut |= row.is_cut;
         self.beyond += u64::from(verdict.is_beyond);
         let user = if self.read.users_of.is_some() { verdict.user } else { row.user };
         let value = if self.has_own_value { Some(row.value) } else { verdict.value };

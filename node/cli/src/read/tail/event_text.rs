@@ -1,6 +1,9 @@
 //! Formats an event as a readable line, or as a CSV record.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
+use serde_json::value::RawValue;
 use tallymesh_protocol::query::answer::{csv_field, no_formula};
 use tallymesh_protocol::time::rfc3339;
 
@@ -40,17 +43,18 @@ pub fn csv_header() -> String {
 /// Formats an event as a CSV record (RFC 4180). Null and missing fields are empty, and properties
 /// are JSON. Texts are escaped so that spreadsheets do not run them as formulas.
 pub fn as_csv(json: &str) -> String {
-    let event = serde_json::from_str::<Value>(json).unwrap_or_default();
-    let fields: Vec<String> = COLUMNS
-        .iter()
-        .map(|column| match &event[*column] {
-            Value::Null => String::new(),
-            Value::String(text) => csv_field(&no_formula(text)).into_owned(),
-            Value::Number(number) => number.to_string(),
-            other => csv_field(&no_formula(&other.to_string())).into_owned(),
-        })
-        .collect();
+    let event = members(json);
+    let fields = COLUMNS.map(|column| match event.get(column).map(|value| value.get()) {
+        None | Some("null") => String::new(),
+        Some(number) if number.parse::<f64>().is_ok() => number.to_owned(),
+        Some(other) => csv_field(&no_formula(&plain(other))).into_owned(),
+    });
     format!("{}\r\n", fields.join(","))
+}
+
+/// The members of a JSON object as they are written, because a [`Value`] rounds long numbers.
+fn members(json: &str) -> BTreeMap<String, &RawValue> {
+    serde_json::from_str(json).unwrap_or_default()
 }
 
 /// Formats an event as one line, with colours on a terminal. Control characters are removed, so
@@ -71,10 +75,11 @@ pub fn for_people(json: &str, with_colour: bool) -> String {
     let who = text(&["user_id", "anonymous_id", "session_id"])
         .map_or_else(|| "–".to_owned(), |id| shortened(&id, IDENTITY_CHARS_MAX));
     let value = event["value"].as_f64().map(|v| format!(" value={v}")).unwrap_or_default();
-    let properties: String = match event["properties"].as_object() {
-        Some(map) => map.iter().map(|(k, v)| format!(" {}={}", printable(k), plain(v))).collect(),
-        None => String::new(),
-    };
+    let properties = members(members(json).get("properties").map_or("", |object| object.get()));
+    let properties: String = properties
+        .iter()
+        .map(|(name, value)| printable(&format!(" {name}={}", plain(value.get()))))
+        .collect();
     let properties = shortened(&properties, PROPERTIES_CHARS_MAX);
     let [dim, bold, reset] = if with_colour { [DIM, colour_of(&name), RESET] } else { [""; 3] };
     let time = time.unwrap_or_default();
@@ -101,8 +106,9 @@ fn shortened(text: &str, chars_max: usize) -> String {
     text.chars().take(chars_max - 1).chain(['…']).collect()
 }
 
-fn plain(value: &Value) -> String {
-    value.as_str().map_or_else(|| printable(&value.to_string()), printable)
+/// The text of a JSON string, or any other JSON as it is.
+fn plain(json: &str) -> String {
+    serde_json::from_str(json).unwrap_or_else(|_| json.to_owned())
 }
 
 /// The number of skipped events, from a frame of kind `lagged`.
@@ -117,6 +123,14 @@ pub fn skipped_events(data: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_numbers_keep_their_digits() {
+        let id = "123456789012345678901234567890";
+        let event = format!(r#"{{"event":"a","value":-1.5,"properties":{{"id":{id}}}}}"#);
+        assert_eq!(as_csv(&event), format!(",a,,,,,,,,-1.5,,\"{{\"\"id\"\":{id}}}\"\r\n"));
+        assert!(for_people(&event, false).ends_with(&format!(" id={id}")));
+    }
 
     #[test]
     fn an_event_is_one_line() {

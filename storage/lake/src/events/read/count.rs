@@ -41,7 +41,7 @@ impl ParquetEvents {
         counted: &Counted<'_>,
         tally: &mut dyn Tally,
     ) -> Result<(), Stopped> {
-        let early = Early::of(counted.filters, &self.file, &self.own);
+        let early = Early::of(counted.filters, &self.file, &self.own, group);
         let about = self.file.metadata().row_group(group);
         if !self.may_be_of(group, &counted.times) || !early.iter().all(|of| of.may_pass(about)) {
             return Ok(());
