@@ -115,7 +115,7 @@ impl ShardState {
             number: self.windows.moves(),
             keys: Arc::new(self.keys.copy()),
             dimensions: DimensionNames::of_default_tenant(&self.settings.definitions),
-            own_gone: self.own_gone().clone(),
+            own_gone: self.own_expired().into(),
         }
     }
 

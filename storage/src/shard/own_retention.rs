@@ -91,7 +91,21 @@ impl ShardState {
     /// A history file, among those that `can_read` accepts, that must be rewritten without expired
     /// metrics.
     pub fn file_with_expired(&self, can_read: impl Fn(&str) -> bool) -> Option<Arc<KeptFile>> {
-        self.windows.file_with_expired(can_read).cloned()
+        let gone = Some(self.own_expired()).filter(|gone| !gone.is_empty())?;
+        let mut files = self.history_files().iter();
+        files.find(|kept| gone.is_due(&kept.file) && can_read(&kept.file.name)).cloned()
+    }
+
+    /// The windows that history files must be written without. That is less than
+    /// [`Self::own_gone`] once a retention has been raised, because events may have been imported
+    /// into that time since.
+    pub fn own_expired(&self) -> OwnGone {
+        let own = self.raw.own().filter(|own| !own.is_none());
+        self.own_gone().within(|of, grain| {
+            let general = || Times::of(&self.settings);
+            let kept = own.map_or_else(general, |own| own.of(&of.tenant, &of.metric));
+            Some(self.log_time_ms.saturating_sub_unsigned(kept.of_grain(grain)?))
+        })
     }
 
     /// A history file, among those that `can_read` accepts, that should be rewritten without the

@@ -1,6 +1,7 @@
 //! Expired windows leave their files long before all of a file has expired.
 
 use tallymesh_protocol::command::encode_configure;
+use tallymesh_protocol::retention::{OwnRetention, OwnTimes, Times};
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_storage::shard::initial_settings;
 
@@ -42,7 +43,7 @@ fn a_file_loses_its_expired_days_once_a_day() {
             let open: Arc<ParquetHistory> = OpenFiles::default()
                 .open(&kept.file, kept.content().expect("it is here"))
                 .expect("opens");
-            let written = rewrite(&open, &kept, SHARD, 1, shard.state.own_gone(), from_ms);
+            let written = rewrite(&open, &kept, SHARD, 1, &shard.state.own_expired(), from_ms);
             let Written { bytes, file } = written.expect("writes").expect("some are left");
             let what = Move::Rewrite { name: kept.file.name.clone(), file: Some(file) };
             let entry = HistoryEntry { number: shard.state.moves(), what };
@@ -60,4 +61,49 @@ fn a_file_loses_its_expired_days_once_a_day() {
     let entry = HistoryEntry { number: shard.state.moves(), what };
     apply(&mut shard, now_ms, &entry, &[]);
     assert!(shard.state.file_to_trim(|_| true).is_none(), "it has a storage class");
+}
+
+#[test]
+fn an_import_outlasts_the_shorter_retention_that_its_metric_once_had() {
+    let (mut shard, now_ms) = (Shard::new(), T0 + 200 * DAY_MS);
+    let keep = |shard: &mut Shard, days: u64| {
+        let own = OwnTimes { day: Some(days * DAY_MS as u64), ..OwnTimes::default() };
+        let own = OwnRetention {
+            others: Times::of(&initial_settings()),
+            tenants: [("default".to_owned(), own)].into(),
+            ..OwnRetention::default()
+        };
+        let next = |state: &ShardState| {
+            state.keeping_raw(&own).or_else(|| state.expiring(&|of, metric| own.of(of, metric)))
+        };
+        while let Some(entry) = next(&shard.state) {
+            apply(shard, now_ms + DAY_MS, &entry, &[]);
+        }
+    };
+    let event = |time_ms| Event {
+        time_ms,
+        metric: 0,
+        country: None,
+        user: 1,
+        value: None,
+        weight: WEIGHT_ONE,
+    };
+    shard.apply(&encode_batches(now_ms, &[batch(&[event(now_ms)], 0)]));
+    keep(&mut shard, 30);
+    keep(&mut shard, 400);
+    shard.apply(&encode_batches(now_ms + DAY_MS, &[batch(&[event(T0)], 1)]));
+    shard.run_maintenance(now_ms + 3 * DAY_MS);
+    leave(&mut shard, now_ms + 3 * DAY_MS);
+    let imported = shard.state.history_files().iter().find(|kept| kept.file.from_ms == T0);
+    let kept = imported.expect("it has left").clone();
+    let is_left = |state: &ShardState| {
+        let open: Arc<ParquetHistory> = OpenFiles::default()
+            .open(&kept.file, kept.content().expect("it is here"))
+            .expect("opens");
+        let written = rewrite(&open, &kept, SHARD, 1, &state.own_expired(), i64::MIN);
+        (written.expect("writes").is_some(), state.file_with_expired(|_| true).is_some())
+    };
+    assert_eq!(is_left(&shard.state), (true, false));
+    keep(&mut shard, 30);
+    assert_eq!(is_left(&shard.state), (false, true), "it expires again");
 }

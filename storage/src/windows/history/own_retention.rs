@@ -61,6 +61,15 @@ impl OwnGone {
         *known = (*known).max(Some(before_ms));
     }
 
+    /// These times, but none later than the one before which a metric has expired by now, if any.
+    #[must_use]
+    pub fn within(&self, expired_ms: impl Fn(&OfMetric, Grain) -> Option<i64>) -> Self {
+        let lowered = |(of, before): (&OfMetric, &Before)| {
+            (of.clone(), Grain::ALL.map(|grain| before[grain as usize].min(expired_ms(of, grain))))
+        };
+        Self(self.0.iter().map(lowered).collect())
+    }
+
     /// Returns the metrics that have expired for the whole time range of a file.
     fn out_of<'a>(&'a self, file: &'a HistoryFile) -> impl Iterator<Item = &'a OfMetric> {
         let is_out = |(of, before): &(&OfMetric, &Before)| {
@@ -182,18 +191,6 @@ impl WindowStore {
             let is_due = kept.file.from_ms < border_ms && kept.is_whole() && kept.class().is_none();
             (is_due && can_read(&kept.file.name)).then_some((kept, border_ms))
         })
-    }
-
-    /// The first history file with expired metrics, among those that `can_read` accepts.
-    pub fn file_with_expired(
-        &self,
-        can_read: impl Fn(&str) -> bool,
-    ) -> Option<&Arc<super::KeptFile>> {
-        let gone = &self.history.own_gone;
-        if gone.is_empty() {
-            return None;
-        }
-        self.history.files.iter().find(|kept| gone.is_due(&kept.file) && can_read(&kept.file.name))
     }
 }
 

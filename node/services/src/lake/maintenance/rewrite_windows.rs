@@ -14,7 +14,7 @@ struct Rewriting {
     /// Number of the history entry.
     number: u64,
     kept: Arc<KeptFile>,
-    gone: Arc<OwnGone>,
+    gone: OwnGone,
     /// The windows of all metrics before this time are left out, UTC milliseconds.
     from_ms: i64,
 }
@@ -22,7 +22,7 @@ struct Rewriting {
 impl Rewriting {
     fn of(state: &ShardState, kept: Arc<KeptFile>, from_ms: i64) -> Self {
         let (applied_index, number) = (state.applied_index(), state.moves());
-        Self { applied_index, number, kept, gone: state.own_gone().clone(), from_ms }
+        Self { applied_index, number, kept, gone: state.own_expired(), from_ms }
     }
 }
 

@@ -180,6 +180,9 @@ async fn an_unreadable_file_with_an_expired_metric_is_passed_over_but_still_uplo
     let metrics =
         vec![OfMetric { tenant: "default".into(), metric: "e0".into(), is_defined: false }];
     let (before_ms, now_ms) = (NEW_YEAR_MS + 100 * DAY_MS, node.now_ms());
+    let short = OwnTimes { day: Some(DAY_MS as u64), ..OwnTimes::default() };
+    let own = OwnRetention { metrics: [("e0".to_owned(), short)].into(), ..Default::default() };
+    node.apply(SHARD, Move::KeepRaw { own }).await;
     node.apply(SHARD, Move::Expire { grain: Grain::Day, before_ms, metrics }).await;
     for tried in [1, 2] {
         assert!(!node.run(Task::RemoveExpiredMetrics, now_ms).await, "the next one can wait");
