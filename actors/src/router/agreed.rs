@@ -125,11 +125,6 @@ impl Agreed {
         self.schemas.get(tenant).unwrap_or(&self.no_schemas)
     }
 
-    /// Returns the retention that is guaranteed for every metric of every tenant.
-    pub fn retention(&self) -> Retention {
-        self.retention_of_each(self.state.tenants.keys().map(|tenant| (tenant, "*")))
-    }
-
     /// Returns the retention that is guaranteed for all of the given metrics.
     pub fn retention_of_each<'a>(
         &self,

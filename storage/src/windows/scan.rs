@@ -370,7 +370,7 @@ impl WindowView {
             for (at, _, bucket) in self.starts_read(block, rolled_up) {
                 add_each(groups, values.of(at), bucket, out, |cell, total| {
                     cell.value_count += total.count;
-                    if total.extra != 0 {
+                    if total.is_weighted {
                         cell.add_extra(Extra { events: 0, values: total.extra });
                     }
                     cell.sum += total.sum;

@@ -101,7 +101,8 @@ async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes)
         Root::Samples { node, span } => (node, grid.inside(span)?, true),
     };
     let grids = leaf_grids(&node, &grid, leaves.len())?;
-    let (now_ms, retention) = (run.service().now_ms(), run.service().agreed().retention());
+    // All leaves are rounded alike, or a ratio would compare different times.
+    let (now_ms, retention) = (run.service().now_ms(), retention_of(run, &leaves));
     let mut read: Vec<Option<LeafData>> = Vec::with_capacity(leaves.len());
     for (leaf, grid) in leaves.into_iter().zip(&grids) {
         notes.infos.extend(leaf.step_rounding(grid.step_ms));
@@ -192,6 +193,12 @@ fn series_of(read: &LeafData, samples_left: &mut usize) -> Result<Vec<Series>, F
     )
 }
 
+/// The retention that the metrics of all these leaves have.
+fn retention_of<'a>(run: &'a Run, leaves: impl IntoIterator<Item = &'a Leaf>) -> Retention {
+    let metrics = leaves.into_iter().map(|leaf| leaf.metric.as_deref().unwrap_or("*"));
+    run.service().agreed().retention_of_each(metrics.map(|name| (&run.caller().tenant, name)))
+}
+
 /// Runs work outside of the threads that serve requests.
 pub async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
@@ -235,7 +242,7 @@ async fn fetch(
     match ask_of_leaf(run, &leaf, &fetch, &distinct, with_silent, now_ms).await {
         Ok((prepared, gathered, presence)) => {
             if gathered.is_cut()
-                || plan_windows(&distinct, agreed.retention(), now_ms)?.reaches_expired
+                || plan_windows(&distinct, retention_of(run, [&leaf]), now_ms)?.reaches_expired
             {
                 notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));
             }
@@ -357,7 +364,7 @@ async fn labels_found(
 ) -> Result<(BTreeSet<LabelSet>, Notes), Failure> {
     let mut notes = Notes::default();
     let now_ms = run.service().now_ms();
-    let window = kept_around(lookup_window(span_ms), run.service().agreed().retention(), now_ms);
+    let window = kept_around(lookup_window(span_ms), retention_of(run, [&leaf]), now_ms);
     let leaf = Leaf { aggregate: Aggregate::Count, ..leaf };
     let read = fetch(run, leaf, vec![Some(window)], false, now_ms, &mut notes).await?;
     let Some(read) = read else { return Ok((BTreeSet::new(), notes)) };

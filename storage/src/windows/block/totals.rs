@@ -159,6 +159,8 @@ pub(crate) struct ValueTotal {
     pub count: u64,
     /// The difference that the weights make to the count, in millionths.
     pub extra: i128,
+    /// Whether some events have a weight. Their differences may cancel out.
+    pub is_weighted: bool,
     pub sum: f64,
     pub min: f64,
     pub max: f64,
@@ -267,10 +269,11 @@ impl Totaller<'_> {
     pub fn values(&self) -> Arc<CachedTotals<ValueTotal>> {
         let wants = Wants { values: true, last: true, ..Wants::default() };
         let finish = |a: Accumulator| {
-            let extra = a.extra.map_or(0, |extra| extra.values);
+            let extra = a.extra.as_ref().map_or(0, |extra| extra.values);
             ValueTotal {
                 count: a.value_count,
                 extra,
+                is_weighted: a.extra.is_some(),
                 sum: a.sum,
                 min: a.min,
                 max: a.max,

@@ -145,6 +145,18 @@ fn totals_equal_windows_after_late_events_and_rolling_up() {
 }
 
 #[test]
+fn totals_show_weights_that_cancel_out() {
+    let mut store = WindowStore::new(settings());
+    for (id, weight) in [(1, WEIGHT_ONE / 2), (2, 3 * WEIGHT_ONE / 2)] {
+        store.append(T0, Row { value: 10.0, weight, ..row(0, T0, id) });
+    }
+    store.tick(T0 + 3 * DAY_MS);
+    let (groups, _) = selections().remove(1);
+    let cells = answers(&store, &plan(Grain::Hour, T0, T0 + DAY_MS, DAY_MS), ALL, groups);
+    assert!(store.stats().totals_bytes > 0 && cells[&(0, 0)].extra.is_some());
+}
+
+#[test]
 fn totals_survive_a_save_and_are_rebuilt_after_a_restart() {
     let mut files = MemoryFiles::default();
     let mut store = WindowStore::new(settings());

@@ -57,8 +57,8 @@ enum GroupValue {
 struct Part {
     query: ShardQuery,
     values: Vec<GroupValue>,
-    /// Whether this query only checks that no matching data exists.
-    is_check: bool,
+    /// Set if this query only checks that no matching data exists: why files are needed if it does.
+    unless_empty: Option<&'static str>,
 }
 
 /// Tells the process to read files instead, which always works.
@@ -93,7 +93,7 @@ impl Part {
             apart: None,
             allows_gaps: false,
         };
-        Self { query, values: Vec::new(), is_check: false }
+        Self { query, values: Vec::new(), unless_empty: None }
     }
 
     fn group_by(&mut self, dimension: DimensionRef) -> GroupValue {
@@ -157,12 +157,14 @@ fn name_column(table: &str) -> &'static str {
     if table == EVENTS { "event" } else { "metric" }
 }
 
-/// Queries to the shards whose merged answers are the requested aggregates.
+/// Queries to the shards whose merged answers are the requested aggregates. `had_more` says whether
+/// a metric once had dimensions that it no longer has.
 fn parts(
     asked: &Count,
     plan: &ScanPlan,
     tenant: &Tenant,
     definitions: &DefinitionSet,
+    had_more: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Part>, Problem> {
     let wants = Wants {
         values: asked.parts.values,
@@ -187,6 +189,15 @@ fn parts(
         };
         parts.extend(all.grouped_by(asked, false, &DEFAULT_DIMENSIONS.map(str::to_owned)));
     }
+    let check = |metric, names, why| Part {
+        unless_empty: Some(why),
+        ..Part::new(plan, Wants::default(), tenant, metric, names)
+    };
+    if asked.table == EVENTS && asked.names.is_none() {
+        // Deleting such events leaves their counts.
+        let why = "some event names are beyond the budget";
+        parts.push(check(MetricSelector::Event(OTHER.to_owned()), None, why));
+    }
     if asked.defined == Some(false) {
         return Ok(parts);
     }
@@ -204,6 +215,9 @@ fn parts(
         return Err(needs_files("it needs too many defined metrics"));
     }
     for definition in asked_for {
+        if had_more(&definition.name) {
+            return Err(needs_files("older files have dimensions that a metric no longer has"));
+        }
         let metric = MetricSelector::Defined(definition.name.clone());
         parts.extend(part(metric, None).grouped_by(asked, true, &definition.dimensions));
     }
@@ -215,9 +229,8 @@ fn parts(
         None => (known.iter().map(|definition| definition.name.clone()).collect(), true),
     };
     if others.1 || !others.0.is_empty() {
-        let check =
-            Part::new(plan, Wants::default(), tenant, MetricSelector::AllDefined, Some(others));
-        parts.push(Part { is_check: true, ..check });
+        let why = "some data belongs to a metric that is no longer defined";
+        parts.push(check(MetricSelector::AllDefined, Some(others), why));
     }
     Ok(parts)
 }
@@ -235,11 +248,9 @@ fn merge(
         answered.shards = answers.len() as u32;
         for (_, answer) in answers {
             let answer = answer?;
-            if part.is_check {
+            if let Some(why) = part.unless_empty {
                 if answer.with_cells_only().cells.iter().any(|cell| cell.values.count > 0) {
-                    return Err(needs_files(
-                        "some data belongs to a metric that is no longer defined",
-                    ));
+                    return Err(needs_files(why));
                 }
                 continue;
             }
@@ -309,16 +320,9 @@ impl Sql {
             None => return Err(needs_files("there is no such table")),
         };
         let agreed = self.router.agreed();
-        let parts = parts(asked, &plan, &lease.tenant, agreed.definitions_of(&lease.tenant))?;
-        let had_more = |part: &Part| match &part.query.metric {
-            MetricSelector::Defined(name) => {
-                agreed.state().had_more_dimensions(&lease.tenant, name)
-            }
-            _ => false,
-        };
-        if parts.iter().any(had_more) {
-            return Err(needs_files("older files have dimensions that a metric no longer has"));
-        }
+        let had_more = |name: &str| agreed.state().had_more_dimensions(&lease.tenant, name);
+        let definitions = agreed.definitions_of(&lease.tenant);
+        let parts = parts(asked, &plan, &lease.tenant, definitions, &had_more)?;
         let left = lease.until.saturating_duration_since(Instant::now());
         let queries: Vec<Arc<ShardQuery>> =
             parts.iter().map(|part| Arc::new(part.query.clone())).collect();
@@ -441,10 +445,11 @@ mod tests {
             ..Count::default()
         };
         let parts =
-            parts(&count, &ScanPlan::default(), &Tenant::default(), &definitions).expect("parts");
+            parts(&count, &ScanPlan::default(), &Tenant::default(), &definitions, &|_| false)
+                .expect("parts");
         parts
             .into_iter()
-            .map(|part| (part.query.metric, part.query.group_by.len(), part.is_check))
+            .map(|part| (part.query.metric, part.query.group_by.len(), part.unless_empty.is_some()))
             .collect()
     }
 

@@ -121,6 +121,20 @@ async fn prometheus_alerts_on_silence_see_who_is_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_short_retention_of_another_metric_does_not_widen_a_range() {
+    let node = TestNode::start().await;
+    let then_ms = (node.machine.clock.wall_ms() / DAY_MS - 40) * DAY_MS;
+    let events = [1, 5].map(|hour| json!({"event": "buy", "timestamp": then_ms + hour * HOUR_MS}));
+    assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, 2);
+    node.set(json!({"retention.metrics": r#"{ debug = { day = "30d" } }"#})).await;
+    let time = (then_ms + 2 * HOUR_MS) / 1_000;
+    let path = format!("/prometheus/api/v1/query?query=sum(increase(buy%5B2h%5D))&time={time}");
+    let got = node.get(&path).await.body;
+    assert_eq!(number(&got["data"]["result"][0]["value"][1]), 1.0, "{got}");
+    assert!(got["warnings"].is_null(), "{got}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn prometheus_ranges_of_any_length_are_answered() {
     // Only hours are kept for the longer ranges.
     let node = TestNode::start_with(|c| c.retention.minute = Keep::For(Period::days(90))).await;

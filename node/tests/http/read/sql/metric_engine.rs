@@ -196,6 +196,29 @@ async fn what_the_metric_engine_answers_is_what_files_say() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn files_answer_for_dropped_dimensions_and_for_deleted_events_beyond_the_budget() {
+    let Some(node) = node(|config| config.cardinality.event_names = 3).await else { return };
+    define(&node, "opens").await;
+    define(&node, "others").await;
+    let open = json!([{"event": "open", "country_code": "DE"}]);
+    assert!(node.post_json("/v1/events", &open).await.is_ok());
+    let narrower = json!({"name": "opens", "event": ["open"], "dimensions": ["plan"]});
+    assert!(node.post_json("/v1/definitions", &narrower).await.is_ok());
+    let junk = Vec::from_iter((0..100).map(|n| json!({"event": format!("junk{n}")})));
+    assert!(node.post_json("/v1/events", &json!(junk)).await.is_ok());
+    let deleted = json!({"from": "2026-01-01", "filter": ["event^=junk"]});
+    assert_eq!(node.take_back("/v1/events/delete", deleted).await["events"], 100);
+    let mut answers = Vec::new();
+    for sql in [
+        "select sum(events) from rollups_1h where metric = 'opens' and defined and country_code = 'DE'",
+        "select count(*) from events",
+    ] {
+        answers.push(both(&node, sql).await.map(|answer| answer.body["rows"].clone()));
+    }
+    assert_eq!(json!(answers), json!([[[[1]], [[1]]], [[[1]], [[1]]]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn events_past_their_time_are_in_no_answer() {
     let Some(node) = node(|_| {}).await else { return };
     let sent = json!([{"event": "open"}, {"event": "debug"}, {"event": "debug"}]);
