@@ -8,10 +8,12 @@
 pub mod begin;
 pub mod days;
 pub mod deletion;
+pub mod earlier;
 mod files;
 pub mod forgotten;
 mod holders;
 pub mod order;
+mod overflow;
 mod read;
 pub mod uncounted;
 pub mod unreadable_files;

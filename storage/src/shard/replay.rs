@@ -5,7 +5,7 @@
 mod holders;
 mod save;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use tallymesh_protocol::event::batch;
@@ -19,7 +19,7 @@ pub use holders::{Deletion, Holders};
 pub use save::{ReplaysManifest, ReplaysSave, SavedReplays};
 
 use super::apply::{PartKeys, hash_of};
-use super::keys::KeyTable;
+use super::keys::{KeyTable, is_other};
 use super::{ShardState, window_settings};
 use crate::StorageError;
 use crate::windows::{Row, Superseded, WindowSettings, WindowStore};
@@ -50,6 +50,19 @@ struct Running {
     /// Events that will be deleted when the windows are replaced, and their days.
     taken: Arc<DeletedEvents>,
     taken_of: Vec<Days>,
+    /// Number of events in the new windows by key. Snapshots do not keep it, because only the leader
+    /// that is reading the events needs it.
+    by_key: HashMap<u32, u64>,
+}
+
+/// A metric whose new windows count events as `__other__`, because its budget of keys is used up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overflow {
+    pub of: OfMetric,
+    /// All events in its new windows.
+    pub events: u64,
+    /// Those that are counted as `__other__`.
+    pub beyond: u64,
 }
 
 /// Progress of a replay.
@@ -90,6 +103,7 @@ impl Replays {
         if let Some(running) =
             self.running.as_mut().filter(|running| is_within(&running.of.days, row.time_ms))
         {
+            *running.by_key.entry(row.key).or_default() += 1;
             running.windows.append(log_time_ms, row);
         }
     }
@@ -158,6 +172,24 @@ impl ShardState {
             bytes: running.windows.bytes(),
             bytes_replaced,
         })
+    }
+
+    /// The metrics of the running replay that have gone beyond their budget.
+    pub fn replay_overflows(&self) -> Vec<Overflow> {
+        let mut by_metric = BTreeMap::new();
+        for (id, events) in self.replays.running.iter().flat_map(|running| &running.by_key) {
+            let Some(key) = self.keys.key(*id) else { continue };
+            let of = (key.tenant, key.metric, key.kind == MetricKind::Defined);
+            let (all, beyond): &mut (u64, u64) = by_metric.entry(of).or_default();
+            *all += events;
+            *beyond += if is_other(key) { *events } else { 0 };
+        }
+        let overflowing = by_metric.into_iter().filter(|(_, (_, beyond))| *beyond > 0);
+        let overflows = overflowing.map(|((tenant, metric, is_defined), (events, beyond))| {
+            let of = OfMetric { tenant: tenant.to_owned(), metric: metric.to_owned(), is_defined };
+            Overflow { of, events, beyond }
+        });
+        overflows.collect()
     }
 
     /// Applies a replay entry. Entries of an earlier attempt are ignored.
@@ -232,8 +264,9 @@ impl ShardState {
         }
         let windows = WindowStore::new(window_settings(&self.settings));
         let (border, taken, taken_of) = (self.raw.next(), Arc::default(), Vec::new());
+        let (pieces, is_whole, by_key) = (0, false, HashMap::new());
         let running =
-            Running { attempt, of, border, pieces: 0, is_whole: false, windows, taken, taken_of };
+            Running { attempt, of, border, pieces, is_whole, windows, taken, taken_of, by_key };
         self.replays.running = Some(running.into());
         self.unstage_rows(false);
     }

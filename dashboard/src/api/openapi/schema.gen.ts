@@ -2077,8 +2077,8 @@ export interface paths {
         /**
          * Forget a person
          * @description Deletes a person's raw events and profile, so that they no longer appear in funnels, sessions,
-         *     retention or paths. Existing counts are not affected. Resending the deleted events does not
-         *     restore them, but new events are counted and stored.
+         *     retention or paths. Existing counts are not affected. Resending the deleted events within
+         *     `dedup.horizon` does not restore them. After that they are counted and stored, like new events.
          */
         delete: operations["forget_user"];
         options?: never;
@@ -5897,6 +5897,11 @@ export interface components {
             dry_run: boolean;
             /** @description The settings. */
             settings: components["schemas"]["ClusterSetting"][];
+            /**
+             * @description What is kept for a shorter time than before, in words. Older data is deleted for good, so
+             *     check this with `dry_run` first.
+             */
+            shortened: string[];
             /** @description Steps that the cluster now carries out automatically. */
             steps: components["schemas"]["MoveStep"][];
             /**
@@ -5909,7 +5914,10 @@ export interface components {
         SettingsRequest: {
             /** @description Only validate the change and return the steps that it would trigger. */
             dry_run?: boolean;
-            /** @description New values by setting name, as strings or numbers. All other settings are left unchanged. */
+            /**
+             * @description New values by setting name, as strings or numbers. All other settings are left unchanged.
+             *     A table, such as `retention.metrics`, is replaced as a whole.
+             */
             set: {
                 [key: string]: string;
             };

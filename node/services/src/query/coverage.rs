@@ -3,17 +3,19 @@
 //! added.
 //!
 //! A metric covers a time range if the number of events that it has counted there equals the number
-//! of events that exist. These numbers do not show whether older windows lack a dimension that was
-//! added later, so that is looked up in the audit log.
+//! of events that exist. Two things do not show in these numbers:
+//!
+//! - The latest minutes cannot be compared, so the metric must have been counting before them.
+//! - Windows of an earlier definition may hold other events or dimensions. The audit log says when
+//!   the definition changed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde_json::Value;
-use tallymesh_cluster::meta::audit::AuditLog;
+use tallymesh_cluster::meta::metrics::uncounted::common;
 use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::plan::plan_windows;
@@ -26,19 +28,25 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 
 use super::Run;
-use crate::replay::order::{self, Order};
+use crate::documents::replays;
+use crate::replay::days::ahead_ms;
+use crate::replay::earlier::{changed_ms, counts_fewer, counts_others};
+use crate::replay::order;
 
 /// This most recent period is left out of the comparison, because events keep arriving between the
 /// two counts.
 const SETTLING_MS: i64 = 2 * MINUTE_MS;
+/// Other nodes are assumed to learn of a definition within this time.
+const SPREAD_MS: i64 = 2 * MINUTE_MS;
 /// A metric that lacked events is compared again after this time, as a replay may have filled the
 /// gap.
 const RECHECK_MS: i64 = 15_000;
 /// Maximum number of metrics in the cache, over all tenants. When the cache is full, it is cleared.
 const CACHED_MAX: usize = 1_000;
 
-/// Tenant, metric, version of the definitions, and the number of dimensions that are needed.
-type Key = (Tenant, String, u64, usize);
+/// Tenant, metric, version of the definitions, the number of dimensions that are needed, and the
+/// time of the last deletion or replay, after which the metric and its events may differ.
+type Key = (Tenant, String, u64, usize, Option<i64>);
 
 /// Caches the time since which each metric has counted all events.
 #[derive(Default)]
@@ -99,23 +107,34 @@ impl Run {
             (self.service().agreed(), &self.caller().tenant, self.service().now_ms());
         let definitions = agreed.definitions_of(tenant);
         let counted = prepared.counted(definitions)?;
+        let range = counted.range.from_ms..counted.range.to_ms;
+        let missed = agreed.state().uncounted.of(tenant, &counted.metric);
+        if missed.is_some_and(|missed| !common(&missed.times, &[range]).is_empty()) {
+            return None;
+        }
         let retention = agreed.retention_of(tenant, &counted.metric);
         // The query was planned with the retention of the events' own metrics.
         if !counted.events.iter().all(|event| agreed.retention_of(tenant, event) == retention) {
             return None;
         }
         let dimensions = dimensions_read(&counted.query.current.shard_query);
+        let orders = agreed.state().documents.of(tenant.as_str(), replays::KIND);
+        let recounted_ms = orders.map(|(_, order)| order.newest.at_ms).max();
         let (key, from_ms) = (
-            (tenant.clone(), counted.metric.clone(), definitions.version(), dimensions),
+            (
+                tenant.clone(),
+                counted.metric.clone(),
+                definitions.version(),
+                dimensions,
+                recounted_ms,
+            ),
             counted.range.from_ms,
         );
         let known = self.service().shared.coverage.0.lock().get(&key).copied().unwrap_or_default();
         let has_all = match known.has(from_ms, now_ms) {
             Some(has_all) => has_all,
             None => {
-                let lacks_some =
-                    self.lacks_dimensions(&counted, dimensions, retention, now_ms).await?;
-                let has_all = !lacks_some && self.has_all(&counted, retention, now_ms).await?;
+                let has_all = self.covers(&counted, dimensions, retention, now_ms).await?;
                 let mut cached = self.service().shared.coverage.0.lock();
                 if cached.len() >= CACHED_MAX {
                     cached.clear();
@@ -160,40 +179,54 @@ impl Run {
         Some(self.total(MetricSelector::Defined(metric.clone()), Vec::new(), &plan).await? == there)
     }
 
-    /// Whether the metric has windows that lack some of the needed dimensions, because they were
-    /// written before those dimensions were added and have not been replayed since. `None` as for
+    /// Whether the metric has counted all events of the range, and only those. `None` as for
     /// [`Self::has_all`].
-    async fn lacks_dimensions(
+    async fn covers(
         &self,
         counted: &Counted,
         dimensions: usize,
         retention: Retention,
         now_ms: i64,
     ) -> Option<bool> {
-        let (agreed, tenant, metric) =
-            (self.service().agreed(), &self.caller().tenant, &counted.metric);
-        let Some(widened_ms) =
-            widened_ms(&agreed.state().audit, tenant.as_str(), metric, dimensions)
-        else {
-            return Some(false);
+        let (agreed, tenant) = (self.service().agreed(), &self.caller().tenant);
+        let definition = &agreed.definitions_of(tenant).get(&counted.metric)?.definition;
+        let changed_ms = |differs: &dyn Fn(&MetricDefinition) -> bool| {
+            changed_ms(&agreed.state().audit, tenant.as_str(), &counted.metric, differs)
         };
-        let has_them = |made: &Order| {
-            !made.is_running()
-                && made.failure.is_none()
-                && made.definition.dimensions.len() >= dimensions
+        // The days around a change that have been counted again since.
+        let replayed = |changed_ms: i64| {
+            let made = order::find(agreed.state(), tenant, &counted.metric).filter(|made| {
+                !made.is_running()
+                    && made.failure.is_none()
+                    && !counts_fewer(&made.definition, definition)
+                    && !counts_others(&made.definition, definition, dimensions)
+                    && made.began_ms >= changed_ms
+            });
+            made?.days.into_iter().find(|days| days.contains(changed_ms))
         };
-        let made = order::find(agreed.state(), tenant, metric).filter(has_them);
-        let days =
-            made.and_then(|made| made.days.into_iter().find(|days| days.contains(widened_ms)));
-        // Other nodes learn of a definition slightly later.
-        let to_ms =
-            days.map_or(Grain::Minute.floor(widened_ms) + 2 * MINUTE_MS, |days| days.from_ms);
-        if counted.range.from_ms >= to_ms {
+        // Events that were missed may be dated ahead, where they cannot be compared yet.
+        let unsettled_ms = ahead_ms(&self.service().shared.router) + SETTLING_MS + SPREAD_MS;
+        if let Some(changed_ms) = changed_ms(&|earlier| counts_fewer(earlier, definition))
+            && now_ms - changed_ms < unsettled_ms
+            && replayed(changed_ms).is_none()
+        {
             return Some(false);
         }
-        let plan =
-            plan_windows(&[TimeRange { to_ms, ..counted.range }], retention, now_ms).ok()?.scan;
-        Some(self.total(MetricSelector::Defined(metric.clone()), Vec::new(), &plan).await? > 0)
+        if let Some(changed_ms) =
+            changed_ms(&|earlier| counts_others(earlier, definition, dimensions))
+        {
+            let to_ms = replayed(changed_ms)
+                .map_or(Grain::Minute.floor(changed_ms) + SPREAD_MS, |days| days.from_ms);
+            if counted.range.from_ms < to_ms {
+                let before = TimeRange { to_ms, ..counted.range };
+                let plan = plan_windows(&[before], retention, now_ms).ok()?.scan;
+                let metric = MetricSelector::Defined(counted.metric.clone());
+                if self.total(metric, Vec::new(), &plan).await? > 0 {
+                    return Some(false);
+                }
+            }
+        }
+        self.has_all(counted, retention, now_ms).await
     }
 
     async fn total(
@@ -230,85 +263,9 @@ fn dimensions_read(query: &ShardQuery) -> usize {
         .unwrap_or(0)
 }
 
-/// Returns when a metric was last extended to the given number of dimensions, in UTC milliseconds.
-/// `None` if it never was, or the audit log does not reach back that far.
-fn widened_ms(log: &AuditLog, tenant: &str, metric: &str, dimensions: usize) -> Option<i64> {
-    let (mut had_fewer, mut widened_ms) = (false, None);
-    for entry in log.entries.iter().filter(|entry| entry.text.contains("definitions.change")) {
-        let entry: Value = serde_json::from_str(&entry.text).unwrap_or_default();
-        if entry["action"] != "definitions.change" || entry["object"] != tenant {
-            continue;
-        }
-        let has_fewer = |side: &str| {
-            let definition =
-                entry[side].as_array()?.iter().find(|definition| definition["name"] == metric)?;
-            Some(definition["dimensions"].as_array().map_or(0, Vec::len) < dimensions)
-        };
-        had_fewer |= has_fewer("before") == Some(true);
-        match has_fewer("after") {
-            Some(true) => had_fewer = true,
-            Some(false) if had_fewer => {
-                widened_ms = entry["time"]
-                    .as_str()
-                    .and_then(|time| time.parse::<Timestamp>().ok())
-                    .map(Timestamp::as_millisecond);
-                had_fewer = false;
-            }
-            Some(false) | None => {}
-        }
-    }
-    widened_ms
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
-
-    #[test]
-    fn remembers_since_when_a_metric_has_a_dimension() {
-        let with =
-            |dimensions: &[&str]| json!([{"name": "m", "event": ["e"], "dimensions": dimensions}]);
-        let log = |changes: &[(Value, Value)]| -> AuditLog {
-            let entry = |(second, (before, after)): (usize, &(Value, Value))| {
-                let time = format!("1970-01-01T00:00:0{second}Z");
-                let text = json!({
-                    "time": time,
-                    "action": "definitions.change",
-                    "object": "default",
-                    "before": before,
-                    "after": after
-                });
-                json!({"text": text.to_string(), "hash": "0".repeat(64)})
-            };
-            let entries: Vec<Value> = changes.iter().enumerate().map(entry).collect();
-            serde_json::from_value(
-                json!({"entries": entries, "total": changes.len(), "before": "0".repeat(64)}),
-            )
-            .expect("a log")
-        };
-        let made = (json!([]), with(&["a"]));
-        let widened = log(&[
-            made.clone(),
-            (with(&["a"]), with(&["a", "b"])),
-            (with(&["a", "b"]), with(&["a", "b", "c"])),
-        ]);
-        assert_eq!(
-            [1, 2, 3].map(|dimensions| widened_ms(&widened, "default", "m", dimensions)),
-            [None, Some(1_000), Some(2_000)]
-        );
-        assert_eq!(
-            (widened_ms(&widened, "shop", "m", 2), widened_ms(&widened, "default", "n", 2)),
-            (None, None)
-        );
-        let again = log(&[made, (with(&["a"]), json!([])), (json!([]), with(&["a", "b"]))]);
-        assert_eq!(
-            widened_ms(&again, "default", "m", 2),
-            Some(2_000),
-            "its keys stay when it is removed"
-        );
-    }
 
     #[test]
     fn known_coverage_includes_shorter_ranges_and_gaps_are_checked_again() {

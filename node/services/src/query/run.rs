@@ -103,8 +103,16 @@ impl Run {
     /// The times that a query reads of defined metrics, and that these have not counted.
     fn uncounted(&self, prepared: &Arc<PreparedQuery>) -> Vec<Uncounted> {
         let agreed = self.service.agreed();
-        let of_range = |range: &QueryRange| {
-            let MetricSelector::Defined(metric) = &range.shard_query.metric else { return None };
+        let definitions = agreed.definitions_of(&self.caller.tenant);
+        let of_range = |(part, range): (&Arc<PreparedQuery>, &QueryRange)| {
+            let metric = match &range.shard_query.metric {
+                MetricSelector::Defined(metric) => metric,
+                // Earlier events were stored without the profiles that the metric needs.
+                _ => {
+                    let defined = &definitions.get(&part.query.metric)?.definition;
+                    defined.uses_profiles().then_some(&defined.name)?
+                }
+            };
             let missed = agreed.state().uncounted.of(&self.caller.tenant, metric)?;
             let read = range.reads().from_ms..range.reads().to_ms;
             let times = common(&missed.times, &[read]);
@@ -115,7 +123,9 @@ impl Run {
         } else {
             prepared.parts()
         };
-        let ranges = parts.iter().flat_map(|part| part.earlier.iter().chain([&part.current]));
+        let ranges = parts.iter().flat_map(|part| {
+            part.earlier.iter().chain([&part.current]).map(move |range| (part, range))
+        });
         ranges.filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
     }
 

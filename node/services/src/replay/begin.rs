@@ -86,7 +86,7 @@ pub async fn plan(
         return Err(bad("metric", detail));
     }
     let names: BTreeSet<String> = definition.event.iter().cloned().collect();
-    survey(router, &caller.tenant, &names, days).await
+    survey(router, &caller.tenant, &names, &[&definition.name], days).await
 }
 
 /// Creates the order, which all nodes then carry out.

@@ -1,6 +1,9 @@
 //! Finds the days whose raw events are complete. Only these are recomputed, because incomplete data
 //! would give wrong numbers. A day is complete if every event since its start was kept, or if the
-//! number of stored events equals the number counted (no event is stored twice).
+//! number of stored events equals the number counted under their names (no event is stored twice).
+//!
+//! A defined metric can outlast that number, or count names that were beyond their budget. Its
+//! windows may then be all that is left of a day, so they are looked at too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,16 +12,20 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::aggregate::Wants;
+use tallymesh_protocol::definition::CompiledDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
-use tallymesh_protocol::replay::{DAYS_MAX, Days};
+use tallymesh_protocol::replay::{DAYS_MAX, Days, stretches_of};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 use tokio::time::Instant;
+
+use super::earlier;
 
 /// Maximum wait for an answer from the shards.
 pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
@@ -27,6 +34,8 @@ const LOOK_TIME_MAX: Duration = Duration::from_secs(15);
 
 const GONE: &str = "some of their raw events no longer exist: they were not kept, have expired, \
                     or were deleted to free disk space";
+const UNKNOWN: &str = "some of their raw events may no longer exist, and the counts that would \
+                       tell have expired";
 
 /// Days that are not recomputed, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,9 +94,18 @@ pub(super) fn counted_in(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPl
 
 /// A query for the number of stored events.
 fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery {
+    kept_where(tenant, names, Vec::new(), plan)
+}
+
+fn kept_where(
+    tenant: &Tenant,
+    names: &BTreeSet<String>,
+    filters: Vec<Filter>,
+    plan: ScanPlan,
+) -> ShardQuery {
     let read = AdHocQuery {
         names: Some(names.clone()),
-        filters: Vec::new(),
+        filters,
         fields: Vec::new(),
         value: "value".to_owned(),
         users_of: None,
@@ -97,15 +115,25 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
     shard_query(tenant, MetricSelector::Events(Box::new(read)), Vec::new(), plan)
 }
 
-/// Runs a query. Returns the number of events per bucket, and whether some events may be missing.
-async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<(Vec<u64>, bool), Problem> {
-    let (mut events, mut is_cut) = (vec![0; query.plan.buckets as usize], false);
+struct Counts {
+    /// Number of events by bucket.
+    events: Vec<u64>,
+    /// Whether some events may be missing.
+    is_cut: bool,
+    /// Whether some event names have ever been beyond their budget.
+    names_beyond: bool,
+}
+
+async fn ask(router: &ShardRouter, query: ShardQuery) -> Result<Counts, Problem> {
+    let mut events = vec![0; query.plan.buckets as usize];
+    let (mut is_cut, mut names_beyond) = (false, false);
     for (_, answer) in router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers {
         let answer = answer?.with_cells_only();
         is_cut |= answer.is_cut;
+        names_beyond |= answer.other.names_beyond || answer.other.unjudged > 0;
         answer.cells.iter().for_each(|cell| events[cell.bucket as usize] += cell.values.count);
     }
-    Ok((events, is_cut))
+    Ok(Counts { events, is_cut, names_beyond })
 }
 
 /// How long before its own timestamp an event may arrive, because clocks of clients may be fast.
@@ -126,10 +154,79 @@ async fn is_kept_since(
     let slice = Slice { from_ms, to_ms: from_ms + MINUTE_MS, grain: Grain::Minute, bucket: 0 };
     ask(router, kept(tenant, names, ScanPlan { slices: vec![slice], buckets: 1 }))
         .await
-        .map(|(_, is_cut)| !is_cut)
+        .map(|kept| !kept.is_cut)
 }
 
-/// Determines for which days of a range all events with these names are still stored.
+/// The most events that one of these defined metrics has counted on each day.
+async fn most_in(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    metrics: &[&str],
+    days: Days,
+) -> Result<Vec<u64>, Problem> {
+    let mut most = vec![0; days.count() as usize];
+    for metric in metrics.iter().filter(|_| days.count() > 0) {
+        let metric = MetricSelector::Defined((*metric).to_owned());
+        let Counts { events, .. } =
+            ask(router, shard_query(tenant, metric, Vec::new(), slices(days))).await?;
+        most.iter_mut().zip(events).for_each(|(most, events)| *most = events.max(*most));
+    }
+    Ok(most)
+}
+
+/// Whether a metric may hold events of these days that only an earlier definition counted: it had
+/// one that could, and its counts differ from the events that it matches now. Days are given by
+/// their start.
+///
+/// # Errors
+/// A shard does not answer, or a day has too many events to read.
+pub(super) async fn has_earlier_counts(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    known: &CompiledDefinition,
+    days: &BTreeSet<i64>,
+) -> Result<bool, Problem> {
+    let (now, agreed) = (&known.definition, router.agreed());
+    let was_wider = |earlier: &_| earlier::may_count_more(earlier, now);
+    let changed_ms =
+        earlier::changed_ms(&agreed.state().audit, tenant.as_str(), &now.name, &was_wider);
+    let Some(changed_ms) = changed_ms else { return Ok(false) };
+    let before = days.range(..changed_ms.saturating_add(ahead_ms(router))).copied().collect();
+    let names = now.event.iter().cloned().collect();
+    let filters = Vec::from_iter(known.filters.iter().map(|(_, filter)| filter.clone()));
+    let differs = |(counted, kept): (&u64, &u64)| *counted > 0 && counted != kept;
+    let mut rest = stretches_of(&before);
+    while let Some(days) = rest.pop() {
+        let counted = most_in(router, tenant, &[&now.name], days).await?;
+        let middle_ms = Grain::Day.floor(days.from_ms.midpoint(days.to_ms));
+        match ask(router, kept_where(tenant, &names, filters.clone(), slices(days))).await {
+            Ok(kept) if counted.iter().zip(&kept.events).any(differs) => return Ok(true),
+            Ok(_) => {}
+            Err(problem) if problem.code == ErrorCode::BadRange && days.count() > 1 => {
+                rest.extend([
+                    Days { to_ms: middle_ms, ..days },
+                    Days { from_ms: middle_ms, ..days },
+                ]);
+            }
+            Err(problem) => return Err(problem),
+        }
+    }
+    Ok(false)
+}
+
+/// The time before which the counts under one of these names may have expired, UTC milliseconds.
+fn counted_since_ms(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    names: &BTreeSet<String>,
+) -> Option<i64> {
+    let kept = router.agreed().retention_of_each(names.iter().map(|name| (tenant, name.as_str())));
+    let now_ms = router.clock().wall_ms();
+    kept.day_ms.map(|kept_ms| now_ms.saturating_sub_unsigned(kept_ms)).max(kept.whole_since.day_ms)
+}
+
+/// Determines for which days of a range all events with these names are still stored. `metrics` are
+/// the defined ones whose windows would be replaced.
 ///
 /// # Errors
 /// Fails if there are too many days, or a shard does not answer.
@@ -137,13 +234,14 @@ pub async fn survey(
     router: &ShardRouter,
     tenant: &Tenant,
     names: &BTreeSet<String>,
+    metrics: &[&str],
     range: Days,
 ) -> Result<DaySurvey, Problem> {
     if range.count() == 0 || range.count() > DAYS_MAX {
         let detail = format!("{} days: a replay covers 1 to {DAYS_MAX} days", range.count());
         return Err(Problem::new(ErrorCode::BadRange, detail).field("from").limit(DAYS_MAX));
     }
-    let (events, _) = ask(router, counted(tenant, names, range)).await?;
+    let Counts { events, names_beyond, .. } = ask(router, counted(tenant, names, range)).await?;
     let day_ms = |at: usize| range.from_ms + at as i64 * DAY_MS;
     // Binary search for the first day since which all events were kept.
     let (mut first, mut last) = (0, events.len());
@@ -155,11 +253,16 @@ pub async fn survey(
             first = middle + 1;
         }
     }
+    let in_metrics =
+        most_in(router, tenant, metrics, Days { to_ms: day_ms(first), ..range }).await?;
+    let counted_since_ms = counted_since_ms(router, tenant, names);
     let (mut looked, until) = (DaySurvey::default(), Instant::now() + LOOK_TIME_MAX);
     for (at, counted) in events.iter().copied().enumerate() {
         let day = Days { from_ms: day_ms(at), to_ms: day_ms(at) + DAY_MS };
-        let why = if at >= first || counted == 0 {
+        let why = if at >= first || (counted, in_metrics[at]) == (0, 0) {
             None
+        } else if in_metrics[at] > 0 && Some(day.from_ms) < counted_since_ms {
+            Some(UNKNOWN.to_owned())
         } else if Instant::now() >= until {
             Some(
                 "checking whether their raw events are complete takes too long: choose fewer days"
@@ -167,7 +270,12 @@ pub async fn survey(
             )
         } else {
             match ask(router, kept(tenant, names, slices(day))).await {
-                Ok((kept, _)) => (kept[0] != counted).then(|| GONE.to_owned()),
+                Ok(Counts { events: kept, .. }) => {
+                    // Otherwise the surplus of a metric is that of an earlier definition.
+                    let is_short = names_beyond && kept[0] < in_metrics[at];
+                    let is_whole = kept[0] == counted && !is_short;
+                    (!is_whole).then(|| GONE.to_owned())
+                }
                 Err(problem) if problem.code.is_retryable() => return Err(problem),
                 Err(problem) => Some(problem.detail),
             }

@@ -7,25 +7,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::meta::documents::DOCUMENT_BYTES_MAX;
 use tallymesh_protocol::aggregate::Wants;
-use tallymesh_protocol::definition::{CompiledDefinition, MetricDefinition};
+use tallymesh_protocol::definition::CompiledDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
-use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::query::request::{
     DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
-use tallymesh_protocol::replay::{Days, stretches_of};
+use tallymesh_protocol::replay::{DAYS_MAX, Days, stretches_of};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 
-use super::days::{LeftOut, survey};
+use super::days::{LeftOut, has_earlier_counts, survey};
 use super::order::EventDeletion;
 
 /// Maximum wait for the shards to count the events.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(60);
+/// Maximum size of the event names in an order, which is a document of the cluster's metadata.
+const NAMES_BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 4 * 3;
+/// Size of the JSON around each name in an order.
+const NAME_OVERHEAD_BYTES: usize = 50;
 
 /// Number of events by day (its start, UTC milliseconds) and event name.
 pub type ByDay = BTreeMap<(i64, String), u64>;
@@ -122,6 +128,54 @@ fn refused_days(left: &LeftOut, touched: &BTreeSet<i64>) -> Option<String> {
         .then(|| format!("{} cannot be counted again without them: {}", names.join(", "), left.why))
 }
 
+fn is_of_import(which: &ShardEventsQuery) -> bool {
+    let mut labels = which.filters.iter().filter(|filter| filter.dimension == IMPORT_LABEL);
+    labels.any(|of| !of.negated && of.like.is_none() && !of.values.contains(&None))
+}
+
+/// Refuses an import that has events before the longest range of a deletion.
+async fn check_age(router: &ShardRouter, which: &ShardEventsQuery) -> Result<(), Problem> {
+    let longest_ms = DAYS_MAX as i64 * DAY_MS;
+    if !is_of_import(which) || which.before.time_ms - which.from_ms < longest_ms {
+        return Ok(());
+    }
+    let before = Place { time_ms: which.from_ms, shard: 0, number: 0 };
+    let older = ShardEventsQuery { from_ms: i64::MIN, before, limit: 1, ..which.clone() };
+    for (_, found) in router.find_events(&older, COUNT_TIME_MAX, Partial::Fail).await {
+        if !found?.events.is_empty() {
+            return Err(bad(format!(
+                "the import has events before {}, and one deletion covers {DAYS_MAX} days: delete \
+                 it in shorter parts, with `from` and `to`",
+                &rfc3339(which.from_ms)[..10]
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Like [`refused_days`], for the days of the range on which none of the events was found. If raw
+/// events with these names are missing there, some that were meant would stay counted.
+async fn expired_days(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    which: &ShardEventsQuery,
+    names: &BTreeSet<String>,
+    touched: &BTreeSet<i64>,
+) -> Result<Vec<String>, Problem> {
+    // An import is looked for in all time, and is rarely older than the raw events.
+    if is_of_import(which) {
+        return Ok(Vec::new());
+    }
+    let to_ms = Grain::Day.ceil(which.before.time_ms);
+    let from_ms = Grain::Day.floor(which.from_ms).max(to_ms - DAYS_MAX as i64 * DAY_MS);
+    let all = (from_ms..to_ms).step_by(DAY_MS as usize);
+    let others = BTreeSet::from_iter(all.filter(|day_ms| !touched.contains(day_ms)));
+    let (Some(first), Some(last)) = (others.first(), others.last()) else { return Ok(Vec::new()) };
+    let days = Days { from_ms: *first, to_ms: last + DAY_MS };
+    let looked = survey(router, tenant, names, &[], days).await?;
+    Ok(looked.left_out.iter().filter_map(|left| refused_days(left, &others)).collect())
+}
+
 fn bad(detail: String) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail)
 }
@@ -136,29 +190,44 @@ pub async fn plan(
     tenant: &Tenant,
     which: ShardEventsQuery,
 ) -> Result<Plan, Problem> {
+    check_age(router, &which).await?;
     let by_day = count(router, &which).await?;
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
         return Err(bad("none of these events is still kept".to_owned()));
     };
     let plain: BTreeSet<String> = by_day.keys().map(|(_, name)| name.clone()).collect();
+    let bytes = |name: &String| 2 * name.len() + tenant.as_str().len() + NAME_OVERHEAD_BYTES;
+    if plain.iter().map(bytes).sum::<usize>() > NAMES_BYTES_MAX {
+        return Err(bad(format!(
+            "these events have {} different names, too many for one deletion: delete them in \
+             parts, with a filter such as `event^=page_1`",
+            plain.len()
+        )));
+    }
     let set = router.definitions_of(tenant);
     let counts = |known: &&CompiledDefinition| {
         known.definition.event.iter().any(|name| plain.contains(name))
     };
-    let all: Vec<&MetricDefinition> =
-        set.iter().chain(set.ready_made()).filter(counts).map(|known| &known.definition).collect();
-    let (stays, defined): (Vec<&MetricDefinition>, Vec<&MetricDefinition>) =
-        all.into_iter().partition(|known| known.uses_profiles());
+    let all: Vec<_> = set.iter().chain(set.ready_made()).filter(counts).collect();
+    let (mut stays, mut defined) = (Vec::new(), Vec::new());
+    for known in all {
+        // Recomputing would erase what an earlier definition has counted, which nobody asked for.
+        let must_stay = known.definition.uses_profiles()
+            || has_earlier_counts(router, tenant, known, &touched).await?;
+        if must_stay { &mut stays } else { &mut defined }.push(&known.definition);
+    }
     let names: BTreeSet<String> = plain
         .iter()
         .cloned()
         .chain(defined.iter().flat_map(|known| known.event.iter().cloned()))
         .collect();
-    let looked =
-        survey(router, tenant, &names, Days { from_ms: *first, to_ms: last + DAY_MS }).await?;
-    let incomplete: Vec<String> =
+    let replaced = Vec::from_iter(defined.iter().map(|known| known.name.as_str()));
+    let days = Days { from_ms: *first, to_ms: last + DAY_MS };
+    let looked = survey(router, tenant, &names, &replaced, days).await?;
+    let mut incomplete: Vec<String> =
         looked.left_out.iter().filter_map(|left| refused_days(left, &touched)).collect();
+    incomplete.extend(expired_days(router, tenant, &which, &plain, &touched).await?);
     if !incomplete.is_empty() {
         return Err(bad(format!("{}. Delete only events of other days", incomplete.join(". "))));
     }

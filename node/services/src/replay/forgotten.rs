@@ -1,7 +1,7 @@
 //! What follows from requests to forget people while their events may still be in the shards: no
 //! export sends these events, and operators are told of a request that has failed.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
@@ -71,27 +71,29 @@ pub fn has_room(state: &MetaState, tenant: &Tenant, people: &[ForgottenPerson]) 
 }
 
 fn has_room_beside(orders: &[Order], people: &[ForgottenPerson]) -> bool {
-    let failed = orders.iter().filter(|order| order.failure.is_some());
-    let left = failed.map(|order| people_left(order, orders)).filter(|left| !left.is_empty());
+    let left = people_left(orders).into_iter().map(|(_, left)| left);
+    let left = left.filter(|left| !left.is_empty());
     let (left, people) = (Vec::from_iter(left), HashSet::<_>::from_iter(people));
     left.len() < BACK_KEPT_MAX || left.iter().flatten().any(|person| people.contains(person))
 }
 
 /// Returns a warning for each failed request that has people left.
 pub fn warnings(state: &MetaState) -> Vec<String> {
-    let all: Vec<(Tenant, Order)> = requests(state).collect();
-    let warning = |(tenant, failed): &(Tenant, Order)| {
-        let (name, why) = (&failed.definition.name, failed.failure.as_ref()?);
-        let others = all.iter().filter(|(of, _)| of == tenant).map(|(_, order)| order);
-        let left = people_left(failed, others).len();
-        (left > 0).then(|| {
-            format!(
-                "`{name}` of {tenant} has failed, so events of {left} of its people may still be \
-                 stored until the request is repeated. The reason: {why}"
-            )
-        })
-    };
-    all.iter().filter_map(warning).collect()
+    let mut by_tenant = BTreeMap::<Tenant, Vec<Order>>::new();
+    requests(state).for_each(|(tenant, order)| by_tenant.entry(tenant).or_default().push(order));
+    let mut warnings = Vec::new();
+    for (tenant, orders) in &by_tenant {
+        for (failed, left) in people_left(orders).iter().filter(|(_, left)| !left.is_empty()) {
+            warnings.push(format!(
+                "`{}` of {tenant} has failed, so events of {} of its people may still be stored \
+                 until the request is repeated. The reason: {}",
+                failed.definition.name,
+                left.len(),
+                failed.failure.as_deref().unwrap_or_default()
+            ));
+        }
+    }
+    warnings
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
@@ -374,23 +374,30 @@ pub async fn begin(
     Ok(())
 }
 
-/// The people of a failed request who are in no later one that has ended. If that has failed too,
-/// it stands in for this one.
-pub(super) fn people_left<'a>(
-    failed: &Order,
-    others: impl IntoIterator<Item = &'a Order>,
-) -> Vec<ForgottenPerson> {
-    let later = others.into_iter().filter(|it| !it.is_running() && it.began_ms > failed.began_ms);
-    let repeated: HashSet<_> = later.flat_map(Order::people).collect();
-    failed.people().iter().filter(|person| !repeated.contains(person)).copied().collect()
+/// The failed requests among the orders of a tenant, each with its people who are in no later one
+/// that has ended. If that has failed too, it stands in for the earlier one.
+pub(super) fn people_left(orders: &[Order]) -> Vec<(&Order, Vec<ForgottenPerson>)> {
+    let failed = || orders.iter().filter(|order| order.failure.is_some());
+    let mut last_began_ms: HashMap<_, _> =
+        failed().flat_map(Order::people).map(|person| (person, i64::MIN)).collect();
+    for order in orders.iter().filter(|order| !order.is_running()) {
+        for person in order.people() {
+            last_began_ms.entry(person).and_modify(|last| *last = order.began_ms.max(*last));
+        }
+    }
+    let left = |order: &Order| {
+        let is_last = |person: &&ForgottenPerson| last_began_ms[person] <= order.began_ms;
+        order.people().iter().filter(is_last).copied().collect()
+    };
+    failed().map(|order| (order, left(order))).collect()
 }
 
 /// Takes people out of failed requests once they are in later ones that have ended, and removes a
 /// request that has nobody left. This has to happen before those are replaced or dropped.
 async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
     let orders = all(router.agreed().state(), tenant);
-    for failed in orders.iter().filter(|order| order.failure.is_some()) {
-        let (name, left) = (&failed.definition.name, people_left(failed, &orders));
+    for (failed, left) in people_left(&orders) {
+        let name = &failed.definition.name;
         let known = read(router.agreed().state(), tenant.as_str(), name);
         let Some((version, mut order)) = known.filter(|(_, order)| order == failed) else {
             continue;

@@ -39,8 +39,8 @@ const PIECE_BYTES: usize = 1 << 20;
 /// it runs.
 const IDS_AT_ONCE: usize = 4_096;
 const LOOK_TIME_MAX: Duration = Duration::from_secs(10);
-/// Number of ranges of deleted events that full passes leave to other requests, so that one very
-/// active person cannot keep others from being forgotten.
+/// Number of ranges of deleted events that are kept for requests to forget people, so that neither
+/// a large deletion nor one very active person can keep others from being forgotten.
 const RESERVED_STRETCHES: usize = 2 * STRETCHES_MAX;
 
 /// Why a shard's windows were not recomputed.
@@ -114,6 +114,10 @@ impl PassLimits {
             events: if order.people().is_empty() { u64::MAX } else { PASS_EVENTS },
             room: REMEMBERED_STRETCHES_MAX.saturating_sub(remembered),
         }
+    }
+
+    fn room(self, with_reserve: bool) -> usize {
+        if with_reserve { self.room } else { self.room.saturating_sub(RESERVED_STRETCHES) }
     }
 }
 
@@ -248,6 +252,10 @@ impl ShardEvents {
             if let Some((matcher, ids)) = &mut matcher
                 && goes(matcher, ids.takes, &raw.event, time_ms)
             {
+                // It may only match because its properties are missing.
+                if raw.is_cut && !is_of_people && matcher.filters_by_properties() {
+                    cut.get_or_insert(time_ms);
+                }
                 numbers.push(raw.number);
                 if let Some(file) = reading.take() {
                     holders.borrow_mut().note(attempt, &file, true);
@@ -315,8 +323,8 @@ impl ShardEvents {
             if taken.numbers.stretches().len() > STRETCHES_MAX || taken.ids.len() > DELETED_MAX {
                 return Err(too_many(is_of_people));
             }
-            let reserved = if is_pass_full { RESERVED_STRETCHES } else { 0 };
-            if taken.numbers.stretches().len() + reserved > takes.limits.room {
+            let may_use_reserve = is_of_people && !is_pass_full;
+            if taken.numbers.stretches().len() > takes.limits.room(may_use_reserve) {
                 return Err(ReplayError::Permanent(format!(
                     "shard {shard} cannot keep track of more deleted events for now: try again in \
                      four days, once `tallymesh lake status` shows no files to rewrite"

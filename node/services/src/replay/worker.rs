@@ -30,8 +30,8 @@ use super::files::{FilesSeen, StaleFiles, files_of};
 use super::holders::HoldersSeen;
 use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
 use super::read::{DeletionScan, PassLimits, Piece, ReplayError, ShardEvents};
-use super::uncounted;
 use super::unreadable_files::next_order;
+use super::{overflow, uncounted};
 use crate::lake::History;
 use crate::node::ids::IdGenerator;
 
@@ -438,6 +438,7 @@ impl Replays {
             reading.await.map_err(|error| ReplayError::Transient(error.to_string()))??;
         self.holders.set(shard, holders);
         self.check_size(shard).await?;
+        overflow::check(&self.router, &self.history, &self.files, tenant, shard, order).await?;
         self.router
             .local()
             .replay(shard, &ReplayEntry { attempt, step: ReplayStep::Whole { pieces: sent } }, &[])

@@ -2,9 +2,10 @@
 //! can be sent in their place.
 
 use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
 
-use crate::http::harness::{TestNode, answer, in_time};
+use crate::http::harness::{ForwardClock, TestNode, answer, in_time, run_command, until_surveyed};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -249,6 +250,161 @@ async fn what_could_not_be_made_anew_is_refused_by_name_and_so_is_everything() {
         node.get("/v1/query?metric=buy&range=7d&agg=events").await.body["data"][0]["values"]["events"],
         60
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_is_refused_if_it_has_a_day_whose_events_are_all_gone() {
+    let node = TestNode::start_with(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
+    let today_ms = node.node().app().now_ms() / DAY_MS * DAY_MS;
+    let ago = |days: i64| today_ms - days * DAY_MS;
+    send(&node, None, &json!([{"event": "bad", "timestamp": ago(5)}])).await;
+    node.set(json!({"retention.raw": "30d"})).await;
+    send(&node, None, &json!([{"event": "bad", "timestamp": ago(2)}])).await;
+    let since = |days| json!({"event": "bad", "from": ago(days).to_string()});
+    let refused = node.post_json("/v1/events/delete", &since(6)).await;
+    let day = &tallymesh_protocol::time::rfc3339(ago(5))[..10];
+    assert!(refused.body["detail"].to_string().contains(day), "{refused:?}");
+    assert_eq!(node.take_back("/v1/events/delete", since(4)).await["events"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_leaves_a_metric_that_holds_counts_of_an_earlier_definition() {
+    let node = TestNode::start().await;
+    let define = async |name: &str, event: &str| {
+        let definition = json!({"name": name, "event": [event]});
+        assert!(node.post_json("/v1/definitions", &definition).await.is_ok());
+    };
+    let time_ms = node.node().app().now_ms() - 60_000;
+    let events = |name: &str, n| json!(vec![json!({"event": name, "timestamp": time_ms}); n]);
+    define("sales", "purchase").await;
+    define("orders", "typo").await;
+    define("orders", "order").await;
+    send(&node, None, &events("purchase", 30)).await;
+    send(&node, None, &events("order", 50)).await;
+    define("sales", "order").await;
+    send(&node, Some("oops"), &events("order", 3)).await;
+    let done = node.take_back("/v1/events/delete", json!({"import": "oops"})).await;
+    assert_eq!((&done["events"], &done["stays"]), (&json!(3), &json!(["sales"])), "{done}");
+    for (metric, right) in [("sales", 33), ("orders", 50)] {
+        let got = node.get(&format!("/v1/query?metric={metric}&range=1h")).await.body;
+        assert_eq!(got["data"][0]["values"]["count"].as_u64().unwrap_or(0), right, "{got}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_fails_before_it_turns_exact_counts_into_other() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node = TestNode::start_on(machine, |config| {
+        (config.cluster.shards, config.cardinality.keys_per_metric) = (1, 100);
+    })
+    .await;
+    let first_ms = node.node().app().now_ms();
+    let views = |batch: &str, time_ms: i64, n: usize| -> Value {
+        let view =
+            |n| json!({"event": "view", "source": format!("{batch}{n}"), "timestamp": time_ms});
+        (0..n).map(view).collect()
+    };
+    send(&node, None, &views("old", first_ms, 80)).await;
+    node.until("tallymesh_shard_keys", |keys| keys == 80.0).await;
+    clock.advance(3 * DAY_MS);
+    // Each step of giving keys back waits for the clock.
+    in_time("the keys to be given back", async {
+        while node.metric("tallymesh_shard_keys").await > 0.0 {
+            clock.advance(600_000);
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    send(&node, Some("oops"), &views("junk", first_ms, 200)).await;
+    let old = async || {
+        let got = node.get("/v1/query?metric=view&range=7d&filter=source^=old").await.body;
+        got["data"][0]["values"]["count"].clone()
+    };
+    let oops = json!({"import": "oops"});
+    let failed = node.take_back("/v1/events/delete", oops.clone()).await;
+    assert!(failed["failure"].to_string().contains("raise its budget"), "{failed}");
+    assert_eq!(old().await, 80);
+    node.set(json!({"cardinality.metrics": "{ view = 500 }"})).await;
+    assert_eq!(node.take_back("/v1/events/delete", oops).await["state"], "done");
+    assert_eq!(old().await, 80);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_is_too_long_for_one_deletion_is_not_deleted_in_part() {
+    let node = TestNode::start_with(|config| config.retention.day = Keep::Forever).await;
+    let now_ms = node.node().app().now_ms();
+    let events = [0, 5_000].map(|days| json!({"event": "a", "timestamp": now_ms - days * DAY_MS}));
+    assert_eq!(send(&node, Some("years"), &json!(events)).await, 2);
+    let refused = node.post_json("/v1/events/delete", &json!({"import": "years"})).await;
+    assert!(refused.body["detail"].to_string().contains("shorter parts"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_are_counted_again_by_their_value_and_by_what_filled_in_a_null() {
+    let node = TestNode::start().await;
+    let metrics = [("best", "value:5.0"), ("rated", "!value:0"), ("imported", "import_label:old")];
+    for (name, filter) in metrics {
+        let metric =
+            json!({"name": name, "event": ["rate"], "dimensions": ["value"], "filter": [filter]});
+        assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
+    }
+    let rating = |value: Value| json!({"event": "rate", "value": value, "import_label": null});
+    send(&node, Some("old"), &json!([json!(0), json!(3), json!(5.0)].map(rating))).await;
+    send(&node, Some("oops"), &json!([rating(json!(1))])).await;
+    assert_eq!(node.take_back("/v1/events/delete", json!({"import": "oops"})).await["events"], 1);
+    let mut values = Vec::new();
+    for (name, _) in metrics {
+        let got = node.get(&format!("/v1/query?metric={name}&range=1h&group_by=value")).await.body;
+        let rows = got["data"].as_array().expect("rows").iter();
+        let mut groups = Vec::from_iter(rows.map(|row| row["group"]["value"].to_string()));
+        groups.sort_unstable();
+        values.push(groups.concat().replace('"', ""));
+    }
+    assert_eq!(values, ["5", "35", "035"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_filter_does_not_delete_events_for_what_was_not_stored_with_them() {
+    let node =
+        TestNode::start_with(|config| config.ingest.event_bytes_max = ByteSize::mib(2)).await;
+    let long =
+        json!([{"event": "a", "properties": {"plan": "pro", "text": "x".repeat(1_100_000)}}]);
+    assert_eq!(send(&node, None, &long).await, 1);
+    assert_eq!(send(&node, None, &json!([{"event": "a", "plan": "pro"}])).await, 1);
+    let pro = node.get("/v1/query?metric=a&range=1h&filter=plan:pro").await.body;
+    assert_eq!(pro["receipt"]["complete"], false, "{pro}");
+    let others = |filter| json!({"event": "a", "from": "2026-01-01", "filter": [filter]});
+    let failed = node.take_back("/v1/events/delete", others("!plan:pro")).await;
+    assert!(failed["failure"].to_string().contains("properties too long"), "{failed}");
+    let refused = node.post_json("/v1/events/delete", &others("!user.plan:pro")).await;
+    assert!(refused.body["detail"].to_string().contains("name the values"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_of_profiles_answers_only_for_itself_and_says_what_it_lacks() {
+    let node = TestNode::start().await;
+    let time_ms = node.node().app().now_ms() - 3_600_000;
+    let views = |name: &str| json!([{"event": name, "page": "/", "timestamp": time_ms}]);
+    send(&node, None, &views("early")).await;
+    for event in ["early", "view"] {
+        let (name, by) = (format!("{event}_by_plan"), ["user.plan", "page"]);
+        let metric = json!({"name": name, "event": [event], "dimensions": by});
+        assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
+    }
+    until_surveyed(&node).await;
+    send(&node, None, &views("view")).await;
+    let receipt =
+        async |query| node.get(&format!("/v1/query?range=3h&{query}")).await.body["receipt"].take();
+    assert_eq!(receipt("metric=view&group_by=page").await["sources"], json!(["raw"]));
+    assert_eq!(receipt("metric=early_by_plan&exact=1").await["complete"], false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_person_cannot_be_forgotten_for_a_time_only() {
+    let words = ["events", "delete", "--user", "ada", "--to", "2026-01-01", "--yes"];
+    let (code, said) = run_command(&words, "http://127.0.0.1:9").await;
+    assert!(code == 2 && said.contains("cannot be used with"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

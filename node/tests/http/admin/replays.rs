@@ -350,6 +350,104 @@ async fn what_a_dashboard_shows_all_the_time_is_counted_and_nobody_need_know() {
     assert_eq!(node.get(question).await.body["receipt"]["sources"], json!(["raw"]));
 }
 
+/// Sends ten events with a name and a plan, dated so many minutes ago.
+async fn ten(node: &TestNode, name: &str, plan: &str, minutes: i64) {
+    let time_ms = node.node().app().now_ms() - minutes * MINUTE_MS;
+    let event = json!({"event": name, "timestamp": time_ms, "plan": plan});
+    assert_eq!(node.post_json("/v1/events", &json!(vec![event; 10])).await.counts().1, 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_answers_for_its_events_only_if_it_has_counted_them_all_and_no_others() {
+    let node = TestNode::start().await;
+    let define = async |name: &str, events: &[&str]| {
+        let definition = json!({"name": name, "event": events, "dimensions": ["plan"]});
+        let defined = node.post_json("/v1/definitions", &definition).await;
+        assert!(defined.is_ok(), "{defined:?}");
+        until_surveyed(&node).await;
+    };
+    let remove = async |name: &str| {
+        let path = format!("/v1/definitions/{name}");
+        assert!(answer(node.request(Method::DELETE, &path)).await.is_ok());
+    };
+    let asked = async |query: &str| {
+        let body = node.get(&format!("/v1/query?range=3h&{query}")).await.body;
+        let row = &body["data"][0];
+        json!([row["group"], row["values"]["count"], body["receipt"]["sources"][0]])
+    };
+    // In each case, the metric has as many events as there are, apart from the latest minutes.
+    ten(&node, "a", "pro", 0).await;
+    define("too_late", &["a"]).await;
+    ten(&node, "a", "pro", 60).await;
+
+    define("renamed", &["b"]).await;
+    ten(&node, "b", "pro", 60).await;
+    ten(&node, "c", "free", 60).await;
+    define("renamed", &["c"]).await;
+
+    define("paused", &["d"]).await;
+    ten(&node, "d", "pro", 60).await;
+    remove("paused").await;
+    ten(&node, "d", "pro", 0).await;
+    define("paused", &["d"]).await;
+
+    define("extended", &["e"]).await;
+    ten(&node, "e", "pro", 60).await;
+    ten(&node, "f", "pro", 0).await;
+    define("extended", &["e", "f"]).await;
+
+    let mut wrong = Vec::new();
+    for (metric, query, group, count) in [
+        ("too_late", "metric=a&group_by=plan", json!({"plan": "pro"}), 20),
+        ("renamed", "metric=c&group_by=plan", json!({"plan": "free"}), 10),
+        ("paused", "metric=d&group_by=plan", json!({"plan": "pro"}), 20),
+        ("extended", "metric=*&filter=event:e|f&group_by=plan", json!({"plan": "pro"}), 20),
+    ] {
+        let before = asked(query).await;
+        wrong.extend((before != json!([group, count, "raw"])).then_some((metric, before)));
+    }
+    assert_eq!(wrong, []);
+    assert!(node.post_json("/v1/replays", &json!({"metric": "too_late"})).await.is_ok());
+    assert_eq!(until_done(&node, "too_late").await["state"], "done");
+    assert_eq!(asked("metric=a&group_by=plan").await, json!([{"plan": "pro"}, 20, "hot"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn windows_that_are_all_that_is_left_of_a_day_are_not_replaced() {
+    for is_beyond_budget in [false, true] {
+        let node = TestNode::start_with(|config| {
+            config.retention.raw = Keep::For(Period::ZERO);
+            config.cluster.shards = 1;
+            config.cardinality.event_names = 10;
+        })
+        .await;
+        let day_ms = Grain::Day.floor(node.node().app().now_ms()) - 20 * DAY_MS;
+        let sales = json!({"name": "sales", "event": ["buy"]});
+        assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
+        if is_beyond_budget {
+            for n in 0..20 {
+                ten(&node, &format!("junk{n}"), "pro", 0).await;
+            }
+        } else {
+            node.set(json!({"retention.metrics": r#"{ buy = { day = "7d" } }"#})).await;
+        }
+        for _ in 0..3 {
+            buy_at(&node, day_ms).await;
+        }
+        node.set(json!({"retention.raw": "30d"})).await;
+        let day = json!({"metric": "sales", "from": rfc3339(day_ms), "to": rfc3339(day_ms + 1)});
+        let replay = node.post_json("/v1/replays", &day).await;
+        assert!(replay.body["detail"].to_string().contains("no longer exist"), "{replay:?}");
+
+        buy_at(&node, day_ms).await;
+        let late = json!({"event": "buy", "from": rfc3339(day_ms)});
+        let deletion = node.post_json("/v1/events/delete", &late).await;
+        assert!(deletion.body["detail"].to_string().contains("no longer exist"), "{deletion:?}");
+        let counted = node.get("/v1/query?metric=sales&range=30d").await.body;
+        assert_eq!(counted["data"][0]["values"]["count"], 4, "{counted}");
+    }
+}
+
 async fn buy_at(node: &TestNode, time_ms: i64) {
     let event = json!({"event": "buy", "timestamp": time_ms, "plan": "free"});
     assert_eq!(node.post_json("/v1/events", &event).await.counts().1, 1);

@@ -140,6 +140,7 @@ impl Replays {
                 ref windows,
                 ref taken,
                 ref taken_of,
+                by_key: _,
             } = **running;
             let stands = Stands {
                 attempt,
@@ -197,6 +198,7 @@ impl Replays {
                 windows,
                 taken,
                 taken_of,
+                by_key: Default::default(),
             }))
         };
         let running = manifest.running.as_ref().map(load).transpose()?;
