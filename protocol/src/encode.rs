@@ -456,11 +456,7 @@ impl BatchEncoder {
             profile,
         };
         for definition in self.definitions.of_plan(plan) {
-            if !definition
-                .filters
-                .iter()
-                .all(|(field, filter)| filter.matches(fields.text(field).as_deref()))
-            {
+            if !fields.pass(definition) {
                 continue;
             }
             let start = self.derived_keys.len();
@@ -510,6 +506,14 @@ impl<'r> FieldReader<'r, '_> {
             Some(visitor) => visitor.complete(self.event, field, said),
             None => said,
         }
+    }
+
+    /// Whether the event passes the filters of a metric.
+    fn pass(&self, definition: &CompiledDefinition) -> bool {
+        definition.filters.iter().all(|(field, filter)| match field {
+            FieldRef::Value => filter.matches_number(self.event.value),
+            field => filter.matches(self.text(field).as_deref()),
+        })
     }
 
     fn number(&self, field: &FieldRef) -> Option<f64> {

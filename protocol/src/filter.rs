@@ -148,7 +148,7 @@ impl Filter {
         passes(self.negated, &self.values, self.like.as_ref(), value)
     }
 
-    /// Whether the value of a stored event passes the filter. Values are compared as numbers,
+    /// Whether the `value` of an event passes the filter. Values are compared as numbers,
     /// because the same number can be written in different ways.
     pub fn matches_number(&self, value: Option<f64>) -> bool {
         if self.like.is_some() {

@@ -7,9 +7,7 @@ use rkyv::util::AlignedVec;
 
 use super::columns::ShardColumns;
 use super::{FieldReader, column_value, user_of};
-use crate::definition::{
-    CompiledDefinition, DefinitionError, DefinitionSet, FieldRef, MetricDefinition,
-};
+use crate::definition::{CompiledDefinition, DefinitionError, DefinitionSet, MetricDefinition};
 use crate::event::Event;
 use crate::event::batch::NO_IDENTITY;
 use crate::event::parse::PropertyReader;
@@ -120,10 +118,7 @@ impl Recounter {
             .of_plan(plan)
             .filter(|definition| defined.contains(&definition.definition.name))
         {
-            if definition.filters.iter().all(|(field, filter)| match field {
-                FieldRef::Value => filter.matches_number(event.value),
-                field => filter.matches(fields.text(field).as_deref()),
-            }) {
+            if fields.pass(definition) {
                 key.clear();
                 fields.encode_key(tenant, definition, key);
                 put(key, fields.number(&definition.value));

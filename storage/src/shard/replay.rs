@@ -53,6 +53,9 @@ struct Running {
     /// Number of events in the new windows by key. Snapshots do not keep it, because only the leader
     /// that is reading the events needs it.
     by_key: HashMap<u32, u64>,
+    /// Whether an earlier event has found its budget used up. Long texts are `__other__` without
+    /// that. Snapshots do not keep this either.
+    has_overflowed: bool,
 }
 
 /// A metric whose new windows count events as `__other__`, because its budget of keys is used up.
@@ -177,7 +180,8 @@ impl ShardState {
     /// The metrics of the running replay that have gone beyond their budget.
     pub fn replay_overflows(&self) -> Vec<Overflow> {
         let mut by_metric = BTreeMap::new();
-        for (id, events) in self.replays.running.iter().flat_map(|running| &running.by_key) {
+        let running = self.replays.running.iter().filter(|running| running.has_overflowed);
+        for (id, events) in running.flat_map(|running| &running.by_key) {
             let Some(key) = self.keys.key(*id) else { continue };
             let of = (key.tenant, key.metric, key.kind == MetricKind::Defined);
             let (all, beyond): &mut (u64, u64) = by_metric.entry(of).or_default();
@@ -264,9 +268,18 @@ impl ShardState {
         }
         let windows = WindowStore::new(window_settings(&self.settings));
         let (border, taken, taken_of) = (self.raw.next(), Arc::default(), Vec::new());
-        let (pieces, is_whole, by_key) = (0, false, HashMap::new());
-        let running =
-            Running { attempt, of, border, pieces, is_whole, windows, taken, taken_of, by_key };
+        let running = Running {
+            attempt,
+            of,
+            border,
+            pieces: 0,
+            is_whole: false,
+            windows,
+            taken,
+            taken_of,
+            by_key: HashMap::new(),
+            has_overflowed: false,
+        };
         self.replays.running = Some(running.into());
         self.unstage_rows(false);
     }
@@ -284,12 +297,15 @@ impl ShardState {
         let interned = batch::check_but_keys(bytes)
             .ok()
             .and_then(|batch| Some((batch, self.intern(batch).ok()?)));
-        let Some((batch, PartKeys { ids, .. })) = interned else {
+        let Some((batch, PartKeys { ids, others })) = interned else {
             self.counters.refused_parts += 1;
             return;
         };
         let Some(metrics) = self.replays.metrics(&self.keys) else { return };
         let is_counted = is_of(self.keys.metric_of(), &metrics);
+        if let Some(running) = &mut self.replays.running {
+            running.has_overflowed |= others.iter().any(|(_, key)| is_counted(*key));
+        }
         let mut sum = 0u64;
         for (event, entry) in batch.keys.iter().enumerate() {
             let row = Row {

@@ -194,14 +194,20 @@ pub(super) async fn has_earlier_counts(
     let before = days.range(..changed_ms.saturating_add(ahead_ms(router))).copied().collect();
     let names = now.event.iter().cloned().collect();
     let filters = Vec::from_iter(known.filters.iter().map(|(_, filter)| filter.clone()));
-    let differs = |(counted, kept): (&u64, &u64)| *counted > 0 && counted != kept;
     let mut rest = stretches_of(&before);
     while let Some(days) = rest.pop() {
         let counted = most_in(router, tenant, &[&now.name], days).await?;
         let middle_ms = Grain::Day.floor(days.from_ms.midpoint(days.to_ms));
         match ask(router, kept_where(tenant, &names, filters.clone(), slices(days))).await {
-            Ok(kept) if counted.iter().zip(&kept.events).any(differs) => return Ok(true),
-            Ok(_) => {}
+            Ok(Counts { events: kept, .. }) => {
+                // Events may have arrived in between.
+                let later = most_in(router, tenant, &[&now.name], days).await?;
+                let differs =
+                    |at: usize| counted[at] > 0 && !(counted[at]..=later[at]).contains(&kept[at]);
+                if (0..kept.len()).any(differs) {
+                    return Ok(true);
+                }
+            }
             Err(problem) if problem.code == ErrorCode::BadRange && days.count() > 1 => {
                 rest.extend([
                     Days { to_ms: middle_ms, ..days },

@@ -351,7 +351,9 @@ async fn events_are_counted_again_by_their_value_and_by_what_filled_in_a_null() 
     }
     let rating = |value: Value| json!({"event": "rate", "value": value, "import_label": null});
     send(&node, Some("old"), &json!([json!(0), json!(3), json!(5.0)].map(rating))).await;
-    send(&node, Some("oops"), &json!([rating(json!(1))])).await;
+    send(&node, Some("oops"), &json!([rating(json!(0.0))])).await;
+    let rated = node.get("/v1/query?metric=rated&range=1h").await.body;
+    assert_eq!(rated["data"][0]["values"]["count"], 2, "0.0 is 0");
     assert_eq!(node.take_back("/v1/events/delete", json!({"import": "oops"})).await["events"], 1);
     let mut values = Vec::new();
     for (name, _) in metrics {

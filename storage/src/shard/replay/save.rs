@@ -141,6 +141,7 @@ impl Replays {
                 ref taken,
                 ref taken_of,
                 by_key: _,
+                has_overflowed: _,
             } = **running;
             let stands = Stands {
                 attempt,
@@ -199,6 +200,7 @@ impl Replays {
                 taken,
                 taken_of,
                 by_key: Default::default(),
+                has_overflowed: false,
             }))
         };
         let running = manifest.running.as_ref().map(load).transpose()?;
