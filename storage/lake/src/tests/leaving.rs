@@ -1,5 +1,6 @@
 //! Windows that leave in smaller pieces than whole partitions.
 
+use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::log_format::FORMAT_HISTORY;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 
@@ -31,6 +32,21 @@ fn a_selection_is_shortened_if_its_files_are_too_large_for_an_entry() {
     let all = write_leaving(&leaving, SHARD).expect("writes")[0].bytes.len();
     assert!(leave_some(&mut left, leaving, all - 1) < all);
     assert_same_answers(&left, &kept);
+}
+
+#[test]
+fn a_new_file_is_rewritten_only_if_it_has_a_metric_that_has_expired() {
+    let shard = golden_shard();
+    let mut leaving = shard.state.leaving(0).expect("they are closed");
+    let keys = leaving.files().expect("its keys are known").files.swap_remove(0).keys;
+    let key = keys.get(0).expect("a key");
+    let due = [key.metric, "never_sent"].map(|metric| {
+        let (tenant, is_defined) = (key.tenant.to_owned(), key.kind == MetricKind::Defined);
+        let of = OfMetric { tenant, metric: metric.to_owned(), is_defined };
+        leaving.own_gone = Arc::new(vec![(of, [Some(i64::MAX); 3])].into());
+        leaving.own_gone.is_due(&write_leaving(&leaving, SHARD).expect("writes")[0].file)
+    });
+    assert_eq!(due, [true, false]);
 }
 
 #[test]

@@ -233,9 +233,7 @@ impl<'a> Writer<'a> {
 /// # Errors
 /// As [`write()`].
 pub fn write_leaving(leaving: &LeavingShard, shard: ShardId) -> Result<Vec<Written>, ParquetError> {
-    let mut written = write_some(leaving, shard, Packing::Small, |_| true)?;
-    written.iter_mut().for_each(|written| leaving.own_gone.mark(&mut written.file));
-    Ok(written)
+    write_some(leaving, shard, Packing::Small, |_| true)
 }
 
 /// Like [`write_leaving`], but shortens the selection until its files take at most `bytes_max`, or
@@ -282,7 +280,9 @@ pub(crate) fn write_some(
         };
         let mut writer = Writer::new(&about, file.windows.len())?;
         made.each_row(file, |row| writer.push(row))?;
-        writer.finish()
+        let mut written = writer.finish()?;
+        leaving.own_gone.mark_if_without(&file.keys, &mut written.file);
+        Ok(written)
     };
     made.files.iter().filter(|file| is_wanted(&file.tenant)).map(of).collect()
 }

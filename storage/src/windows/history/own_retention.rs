@@ -9,6 +9,7 @@ use tallymesh_protocol::history::{HistoryFile, OfMetric};
 use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
+use super::FileKeys;
 use crate::checksum;
 use crate::windows::{
     TICK_MERGE_BYTES_MAX, WindowStore, dropped_before_ms, partition_span_ms, partition_start_ms,
@@ -98,6 +99,16 @@ impl OwnGone {
         let stem = file.name.strip_suffix(END).unwrap_or(&file.name);
         let stem = stem.split_once(MARK).map_or(stem, |(stem, _)| stem);
         file.name = format!("{stem}{}", self.mark_of(file));
+    }
+
+    /// Like [`Self::mark`], for a file that was written without leaving anything out. It has expired
+    /// metrics if their events were imported after they expired, and is then left to be rewritten.
+    pub fn mark_if_without(&self, keys: &FileKeys, file: &mut HistoryFile) {
+        let is_out = |key: KeyView<'_>| self.before_of(&key, file.grain) >= Some(file.to_ms);
+        if self.out_of(file).next().is_some() && !keys.iter().filter_map(KeyView::parse).any(is_out)
+        {
+            self.mark(file);
+        }
     }
 
     /// Time before which the windows of a key are deleted.
