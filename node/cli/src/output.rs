@@ -16,21 +16,29 @@ use tallymesh_protocol::query::answer::{csv_field, no_formula};
 
 use crate::client::CliError;
 
+/// Shows a text and a question on the terminal, and returns the answer in lower case.
+///
+/// # Errors
+/// There is no terminal.
+pub fn prompt(text: &str, question: &str) -> Result<String, CliError> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::Failed(format!(
+            "{text} This needs a terminal for confirmation; without one, use --yes"
+        )));
+    }
+    eprint!("{text} {question} ");
+    let mut answer = String::new();
+    let read = std::io::stderr().flush().and_then(|()| std::io::stdin().read_line(&mut answer));
+    read.map_err(|error| CliError::Failed(format!("cannot use the terminal: {error}")))?;
+    Ok(answer.trim().to_lowercase())
+}
+
 /// Asks on the terminal before something is deleted.
 ///
 /// # Errors
 /// The answer is no, or there is no terminal.
 pub fn confirm(what: &str) -> Result<(), CliError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::Failed(format!(
-            "{what} This needs a terminal for confirmation; without one, use --yes"
-        )));
-    }
-    eprint!("{what} Continue? [y/N] ");
-    let mut answer = String::new();
-    let read = std::io::stderr().flush().and_then(|()| std::io::stdin().read_line(&mut answer));
-    read.map_err(|error| CliError::Failed(error.to_string()))?;
-    let is_meant = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+    let is_meant = ["y", "yes"].contains(&prompt(what, "Continue? [y/N]")?.as_str());
     if is_meant { Ok(()) } else { Err(CliError::Failed("nothing was deleted".to_owned())) }
 }
 

@@ -1,6 +1,5 @@
 //! `tallymesh cluster remove | recover`: commands for nodes that are permanently lost.
 
-use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -10,7 +9,7 @@ use tokio::time::Instant;
 use super::moves::{ask, cluster, show_steps};
 use super::view::{Health, ranges};
 use crate::client::{CliError, Client, ServerArgs};
-use crate::output::{Format, OutputArgs, print_json};
+use crate::output::{Format, OutputArgs, print_json, prompt};
 
 const REMOVE: &str = "\
 Removes a drained or permanently lost node and re-creates its replicas on other nodes. The command \
@@ -137,7 +136,8 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         };
     }
     eprint!("{}", describe(&recovered, args.give_up));
-    if !args.yes && !confirmed(&format!("Are {} lost for good?", list(&recovered.lost)))? {
+    let question = format!("Are {} lost for good?", list(&recovered.lost));
+    if !args.yes && prompt(&question, "Type yes:")? != "yes" {
         return Err(CliError::Failed("nothing was changed".to_owned()));
     }
     let answer = ask(
@@ -261,21 +261,6 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         ));
     }
     text
-}
-
-/// Asks for confirmation on the terminal.
-fn confirmed(question: &str) -> Result<bool, CliError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::Usage(
-            "this needs a terminal for confirmation; without one, use --yes".to_owned(),
-        ));
-    }
-    let failed = |e: std::io::Error| CliError::Failed(format!("cannot use the terminal: {e}"));
-    eprint!("{question} Type yes: ");
-    std::io::stderr().flush().map_err(failed)?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).map_err(failed)?;
-    Ok(answer.trim() == "yes")
 }
 
 #[cfg(test)]

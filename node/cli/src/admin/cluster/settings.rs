@@ -91,8 +91,8 @@ pub async fn run(args: SettingsArgs) -> Result<(), CliError> {
         return print_json(&answer);
     }
     // Most settings move no data, so an empty plan is not worth mentioning.
-    let is_silent = args.dry_run && shortened.is_empty();
-    if is_silent || answer["steps"].as_array().is_some_and(|steps| !steps.is_empty()) {
+    let has_nothing_else = args.dry_run && shortened.is_empty();
+    if has_nothing_else || answer["steps"].as_array().is_some_and(|steps| !steps.is_empty()) {
         show_steps(&answer, args.output.format)?;
     }
     if !args.dry_run && args.output.format == Format::Table {
