@@ -192,7 +192,12 @@ pub(crate) fn write_properties(
 /// Repeats data about the visitor at the end of the object that begins at `begin`, where the event
 /// has null for it. Metrics have counted the event by that data.
 fn fill_nulls(event: &Event<'_>, visitor: &Visitor, begin: usize, out: &mut Vec<u8>) {
-    for (name, known) in visitor.properties(event).filter(|(name, _)| event.raw.contains(name)) {
+    // Short names such as `os` are part of many words.
+    let is_quoted = |(at, name): (usize, &str)| {
+        event.raw[..at].ends_with('"') && event.raw[at + name.len()..].starts_with('"')
+    };
+    let is_named = |name: &str| event.raw.match_indices(name).any(is_quoted);
+    for (name, known) in visitor.properties(event).filter(|(name, _)| is_named(name)) {
         let mut is_null = false;
         each_member(std::str::from_utf8(&out[begin..]).unwrap_or_default(), |key, value, _| {
             is_null = if key == name { value == Member::Null } else { is_null };
