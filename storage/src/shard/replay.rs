@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::event::batch;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::key::MetricKind;
+use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::replay::deleted::DeletedEvents;
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep, is_within};
 use tallymesh_protocol::time::HOUR_MS;
@@ -175,6 +175,20 @@ impl ShardState {
             bytes: running.windows.bytes(),
             bytes_replaced,
         })
+    }
+
+    /// The event names under which the running replay has counted something, and which may have
+    /// been beyond the budget earlier.
+    pub fn replay_late_names(&self) -> BTreeSet<String> {
+        let ids = self.replays.running.iter().flat_map(|running| running.by_key.keys());
+        let keys = ids.filter_map(|id| self.keys.key(*id));
+        let is_late = |key: &KeyView<'_>| {
+            let unnamed = self.keys.other_names(key.tenant);
+            key.kind == MetricKind::Default
+                && unnamed.is_some_and(|unnamed| !self.keys.knew_before(key.metric, unnamed))
+        };
+        let names = keys.filter(is_late).map(|key| key.metric);
+        BTreeSet::from_iter(names).into_iter().map(str::to_owned).collect()
     }
 
     /// The metrics of the running replay that have gone beyond their budget.

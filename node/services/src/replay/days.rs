@@ -97,6 +97,19 @@ fn kept(tenant: &Tenant, names: &BTreeSet<String>, plan: ScanPlan) -> ShardQuery
     kept_where(tenant, names, Vec::new(), plan)
 }
 
+/// Like [`kept`], with a group for each name.
+pub(super) fn kept_by_name(
+    tenant: &Tenant,
+    names: &BTreeSet<String>,
+    plan: ScanPlan,
+) -> ShardQuery {
+    let mut query = kept(tenant, names, plan);
+    if let MetricSelector::Events(read) = &mut query.metric {
+        (read.fields, query.group_by) = (vec!["event".to_owned()], vec![DimensionRef::Index(0)]);
+    }
+    query
+}
+
 fn kept_where(
     tenant: &Tenant,
     names: &BTreeSet<String>,
@@ -179,12 +192,13 @@ async fn most_in(
 /// their start.
 ///
 /// # Errors
-/// A shard does not answer, or a day has too many events to read.
+/// A shard does not answer, a day has too many events to read, or it is not done by `until`.
 pub(super) async fn has_earlier_counts(
     router: &ShardRouter,
     tenant: &Tenant,
     known: &CompiledDefinition,
     days: &BTreeSet<i64>,
+    until: Instant,
 ) -> Result<bool, Problem> {
     let (now, agreed) = (&known.definition, router.agreed());
     let was_wider = |earlier: &_| earlier::may_count_more(earlier, now);
@@ -196,6 +210,14 @@ pub(super) async fn has_earlier_counts(
     let filters = Vec::from_iter(known.filters.iter().map(|(_, filter)| filter.clone()));
     let mut rest = stretches_of(&before);
     while let Some(days) = rest.pop() {
+        if Instant::now() >= until {
+            let detail = format!(
+                "checking what earlier definitions of `{}` have counted takes too long: delete \
+                 fewer days at a time, with `from` and `to`",
+                now.name
+            );
+            return Err(Problem::new(ErrorCode::BadRange, detail).field("from"));
+        }
         let counted = most_in(router, tenant, &[&now.name], days).await?;
         let middle_ms = Grain::Day.floor(days.from_ms.midpoint(days.to_ms));
         match ask(router, kept_where(tenant, &names, filters.clone(), slices(days))).await {

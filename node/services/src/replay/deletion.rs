@@ -22,6 +22,7 @@ use tallymesh_protocol::query::request::{
 use tallymesh_protocol::replay::{DAYS_MAX, Days, stretches_of};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
+use tokio::time::Instant;
 
 use super::days::{LeftOut, has_earlier_counts, survey};
 use super::order::EventDeletion;
@@ -142,10 +143,13 @@ async fn check_age(router: &ShardRouter, which: &ShardEventsQuery) -> Result<(),
     let before = Place { time_ms: which.from_ms, shard: 0, number: 0 };
     let older = ShardEventsQuery { from_ms: i64::MIN, before, limit: 1, ..which.clone() };
     for (_, found) in router.find_events(&older, COUNT_TIME_MAX, Partial::Fail).await {
-        if !found?.events.is_empty() {
+        let found = found?;
+        // With `rest`, the search has stopped before it had read everything.
+        if !found.events.is_empty() || found.rest.is_some() {
+            let has = if found.events.is_empty() { "may have" } else { "has" };
             return Err(bad(format!(
-                "the import has events before {}, and one deletion covers {DAYS_MAX} days: delete \
-                 it in shorter parts, with `from` and `to`",
+                "the import {has} events before {}, and one deletion covers {DAYS_MAX} days: \
+                 delete it in shorter parts, with `from` and `to`",
                 &rfc3339(which.from_ms)[..10]
             )));
         }
@@ -211,10 +215,11 @@ pub async fn plan(
     };
     let all: Vec<_> = set.iter().chain(set.ready_made()).filter(counts).collect();
     let (mut stays, mut defined) = (Vec::new(), Vec::new());
+    let until = Instant::now() + COUNT_TIME_MAX;
     for known in all {
         // Recomputing would erase what an earlier definition has counted, which nobody asked for.
         let must_stay = known.definition.uses_profiles()
-            || has_earlier_counts(router, tenant, known, &touched).await?;
+            || has_earlier_counts(router, tenant, known, &touched, until).await?;
         if must_stay { &mut stays } else { &mut defined }.push(&known.definition);
     }
     let names: BTreeSet<String> = plain

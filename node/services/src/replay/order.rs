@@ -2,13 +2,11 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
-use std::collections::{BTreeMap, HashMap};
+mod store;
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tallymesh_actors::ShardRouter;
-use tallymesh_cluster::meta::audit::Author;
-use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange};
-use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
@@ -18,20 +16,18 @@ use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
+pub use self::store::{
+    BACK_KEPT_MAX, all, begin, find, is_incomplete, remove, resume, running, running_by_now,
+    update, update_as,
+};
+pub(super) use self::store::{catch_up, everywhere, people_left};
 use super::days::LeftOut;
-use super::uncounted::note_replayed;
-use crate::documents::replays::KIND;
 
-/// Maximum number of finished deletions to keep per tenant, and of failed requests to forget people
-/// besides. The audit log lists all of them.
-pub const BACK_KEPT_MAX: usize = 50;
 /// Number of events after which a shard ends a pass over the events of people to forget. However
 /// scattered they are, it can delete that many at once.
 pub(super) const PASS_EVENTS: u64 = STRETCHES_MAX as u64;
 /// Maximum number of passes of one request, which is 50 million events a shard.
 const PASSES_MAX: u32 = 200;
-/// Maximum number of attempts at a change. Other nodes may change the document concurrently.
-const ATTEMPTS_MAX: usize = 8;
 
 /// Progress of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -228,336 +224,6 @@ impl Order {
         }
         self.number = next_number;
     }
-}
-
-/// Reads an order and the version of its document. `None` if it is missing, or was written by
-/// another build and cannot be parsed.
-fn read(state: &MetaState, tenant: &str, metric: &str) -> Option<(u64, Order)> {
-    let document = state.documents.get(tenant, KIND, metric)?;
-    Some((document.newest.version, serde_json::from_str(&document.newest.body).ok()?))
-}
-
-/// The latest order for a metric.
-pub fn find(state: &MetaState, tenant: &Tenant, metric: &str) -> Option<Order> {
-    read(state, tenant.as_str(), metric).map(|(_, order)| order)
-}
-
-/// All orders of a tenant.
-pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
-    state
-        .documents
-        .of(tenant.as_str(), KIND)
-        .filter_map(|(_, document)| serde_json::from_str(&document.newest.body).ok())
-        .collect()
-}
-
-pub(super) fn everywhere(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
-    state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
-        Some((tenant.clone(), serde_json::from_str(&document.newest.body).ok()?))
-    })
-}
-
-/// Unfinished orders, oldest first.
-pub fn running(state: &MetaState) -> Vec<(Tenant, Order)> {
-    let mut running: Vec<(Tenant, Order)> =
-        everywhere(state).filter(|(_, order)| order.is_running()).collect();
-    running.sort_by_key(|(_, order)| (order.began_ms, order.number));
-    running
-}
-
-/// Like [`running`], but first catches up with every change that the cluster has committed.
-///
-/// # Errors
-/// Fails if the metadata group has no majority.
-pub async fn running_by_now(router: &ShardRouter) -> Result<Vec<(Tenant, Order)>, String> {
-    catch_up(router).await?;
-    Ok(running(router.agreed().state()))
-}
-
-pub(super) async fn catch_up(router: &ShardRouter) -> Result<(), String> {
-    // Propose a no-op: the deletion of a document that cannot exist. Once it is committed, this
-    // node has seen all earlier changes.
-    router.decide(command(&Tenant::default(), 0, "", None, router.clock().wall_ms())?).await?;
-    Ok(())
-}
-
-/// Restarts all orders that were unfinished at `since_ms`, in a restored backup. The shards were
-/// saved before the metadata, so an order may say that a shard is done although its saved state is
-/// older. Shards that really are done know the order's number, and skip it.
-///
-/// # Errors
-/// The metadata state refuses the change.
-pub fn resume(state: &mut MetaState, since_ms: i64, at_ms: i64) -> Result<(), String> {
-    let was_under_way = |order: &Order| {
-        order.is_running() || (order.failure.is_none() && order.ended_ms >= Some(since_ms))
-    };
-    let orders = state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
-        let order: Order = serde_json::from_str(&document.newest.body).ok()?;
-        Some((tenant.clone(), document.newest.version, order))
-    });
-    let orders: Vec<(Tenant, u64, Order)> =
-        orders.filter(|(.., order)| was_under_way(order)).collect();
-    for (tenant, version, mut order) in orders {
-        (order.ended_ms, order.waits) = (None, None);
-        order.shards.values_mut().for_each(|share| share.stage = Stage::Reading);
-        state.apply(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?)?;
-    }
-    Ok(())
-}
-
-/// Whether a new metric's windows are still incomplete.
-pub fn is_incomplete(state: &MetaState, tenant: &Tenant, metric: &str) -> bool {
-    // This runs for every query, so it avoids listing all orders.
-    read(state, tenant.as_str(), metric)
-        .is_some_and(|(_, order)| order.is_new && order.is_running())
-}
-
-fn command(
-    tenant: &Tenant,
-    from: u64,
-    metric: &str,
-    order: Option<&Order>,
-    at_ms: i64,
-) -> Result<MetaCommand, String> {
-    let body = order
-        .map(serde_json::to_string)
-        .transpose()
-        .map_err(|error| error.to_string())?
-        .map(Into::into);
-    let (kind, name) = (KIND.to_owned(), metric.to_owned());
-    Ok(MetaCommand::Document(DocumentChange {
-        tenant: tenant.clone(),
-        kind,
-        name,
-        from,
-        body,
-        by: None,
-        at_ms,
-    }))
-}
-
-/// Publishes an order, which all nodes then carry out.
-///
-/// # Errors
-/// The metric has an unfinished order, or the metadata group has no majority.
-pub async fn begin(
-    router: &ShardRouter,
-    by: &Author,
-    tenant: &Tenant,
-    order: &Order,
-) -> Result<(), String> {
-    let (metric, known) = (
-        &order.definition.name,
-        read(router.agreed().state(), tenant.as_str(), &order.definition.name),
-    );
-    if known.as_ref().is_some_and(|(_, known)| known.is_running()) {
-        let what = if order.back.is_some() { "that" } else { "windows of" };
-        return Err(format!("{what} `{metric}` is under way already: wait until it is over"));
-    }
-    if order.back.is_some() {
-        settle_failed(router, tenant).await?;
-        forget_oldest(router, tenant).await?;
-    }
-    let version = router
-        .agreed()
-        .state()
-        .documents
-        .get(tenant.as_str(), KIND, metric)
-        .map_or(0, |document| document.newest.version);
-    router.change(by, command(tenant, version, metric, Some(order), order.began_ms)?).await?;
-    router
-        .has_heard(|state| {
-            read(state, tenant.as_str(), metric)
-                .is_some_and(|(_, heard)| heard.number == order.number)
-        })
-        .await;
-    Ok(())
-}
-
-/// The failed requests among the orders of a tenant, each with its people who are in no later one
-/// that has ended. If that has failed too, it stands in for the earlier one.
-pub(super) fn people_left(orders: &[Order]) -> Vec<(&Order, Vec<ForgottenPerson>)> {
-    let failed = || orders.iter().filter(|order| order.failure.is_some());
-    let mut last_began_ms: HashMap<_, _> =
-        failed().flat_map(Order::people).map(|person| (person, i64::MIN)).collect();
-    for order in orders.iter().filter(|order| !order.is_running()) {
-        for person in order.people() {
-            last_began_ms.entry(person).and_modify(|last| *last = order.began_ms.max(*last));
-        }
-    }
-    let left = |order: &Order| {
-        let is_last = |person: &&ForgottenPerson| last_began_ms[person] <= order.began_ms;
-        order.people().iter().filter(is_last).copied().collect()
-    };
-    failed().map(|order| (order, left(order))).collect()
-}
-
-/// Takes people out of failed requests once they are in later ones that have ended, and removes a
-/// request that has nobody left. This has to happen before those are replaced or dropped.
-async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
-    let orders = all(router.agreed().state(), tenant);
-    for (failed, left) in people_left(&orders) {
-        let name = &failed.definition.name;
-        let known = read(router.agreed().state(), tenant.as_str(), name);
-        let Some((version, mut order)) = known.filter(|(_, order)| order == failed) else {
-            continue;
-        };
-        let Some(back) = order.back.as_mut().filter(|back| back.people != left) else { continue };
-        back.people = left;
-        let rest = Some(&order).filter(|order| !order.people().is_empty());
-        let change = command(tenant, version, name, rest, router.clock().wall_ms())?;
-        match router.decide(change).await {
-            // A request that began at the same time may have done this first.
-            Err(why) if !why.contains(CONFLICT) => return Err(why),
-            _ => {}
-        }
-        let is_changed = |state: &MetaState| {
-            read(state, tenant.as_str(), name).is_none_or(|(now, _)| now != version)
-        };
-        router.has_heard(is_changed).await;
-    }
-    Ok(())
-}
-
-/// Removes the oldest finished deletions, so that there is always room for new ones.
-async fn forget_oldest(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
-    let mut over: Vec<Order> = all(router.agreed().state(), tenant)
-        .into_iter()
-        .filter(|order| order.back.is_some() && !order.is_running())
-        // Only its order says that people of a failed request are still to be forgotten.
-        .filter(|order| order.failure.is_none() || order.people().is_empty())
-        .collect();
-    over.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
-    for order in over.iter().skip(BACK_KEPT_MAX) {
-        let Some((version, _)) =
-            read(router.agreed().state(), tenant.as_str(), &order.definition.name)
-        else {
-            continue;
-        };
-        router
-            .decide(command(
-                tenant,
-                version,
-                &order.definition.name,
-                None,
-                router.clock().wall_ms(),
-            )?)
-            .await?;
-    }
-    Ok(())
-}
-
-/// Maximum number of attempts to remove a running replay, whose progress reports conflict with the
-/// removal.
-const REMOVE_ATTEMPTS_MAX: u32 = 10;
-
-/// Cancels an order, or removes a finished one. Returns `false` if there is none.
-///
-/// # Errors
-/// Its windows are being swapped right now, or the metadata group has no majority.
-pub async fn remove(
-    router: &ShardRouter,
-    by: &Author,
-    tenant: &Tenant,
-    metric: &str,
-) -> Result<bool, String> {
-    let is_swapping =
-        |order: &Order| order.is_running() && order.has_all(router.shards(), Stage::Ready);
-    let mut last = String::new();
-    // Retry on conflict, because every progress report creates a new version of the document.
-    for _ in 0..REMOVE_ATTEMPTS_MAX {
-        if read(router.agreed().state(), tenant.as_str(), metric)
-            .is_some_and(|(_, order)| is_swapping(&order))
-        {
-            // A swap only takes a moment.
-            router
-                .has_heard(|state| {
-                    read(state, tenant.as_str(), metric)
-                        .is_none_or(|(_, order)| !order.is_running())
-                })
-                .await;
-        }
-        let Some((version, order)) = read(router.agreed().state(), tenant.as_str(), metric) else {
-            return Ok(false);
-        };
-        if is_swapping(&order) {
-            return Err(format!(
-                "the new windows of `{metric}` are replacing the old ones right now"
-            ));
-        }
-        match router
-            .change(by, command(tenant, version, metric, None, router.clock().wall_ms())?)
-            .await
-        {
-            Ok(_) => {
-                router.has_heard(|state| read(state, tenant.as_str(), metric).is_none()).await;
-                return Ok(true);
-            }
-            Err(why) if why.contains(CONFLICT) => last = why,
-            Err(why) => return Err(why),
-        }
-    }
-    Err(last)
-}
-
-/// Changes a running order. Does nothing if it has ended.
-pub async fn update(
-    router: &ShardRouter,
-    tenant: &Tenant,
-    of: &Order,
-    change: impl Fn(&mut Order),
-) {
-    // A failure can be ignored, because the caller will report its progress again.
-    let _ = update_as(router, None, tenant, of, change).await;
-}
-
-/// Like [`update`], with the author of the change for the audit log.
-///
-/// # Errors
-/// The metadata group has no majority.
-pub async fn update_as(
-    router: &ShardRouter,
-    by: Option<&Author>,
-    tenant: &Tenant,
-    of: &Order,
-    change: impl Fn(&mut Order),
-) -> Result<(), String> {
-    let metric = &of.definition.name;
-    let mut last = String::new();
-    for _ in 0..ATTEMPTS_MAX {
-        let agreed = router.agreed();
-        let now = read(agreed.state(), tenant.as_str(), metric)
-            .filter(|(_, now)| now.number == of.number && now.is_running());
-        let Some((version, mut now)) = now else { return Ok(()) };
-        let before = now.clone();
-        change(&mut now);
-        if now == before {
-            return Ok(());
-        }
-        // This comes first, because nobody returns to an order that has ended.
-        if now.has_all(router.shards(), Stage::Done) {
-            for of in now.metrics(tenant) {
-                if of.is_defined {
-                    note_replayed(router, tenant, of.metric, now.definitions_version, &now.days)
-                        .await?;
-                }
-            }
-        }
-        let command = command(tenant, version, metric, Some(&now), router.clock().wall_ms())?;
-        let decided = match by {
-            Some(by) => router.change(by, command).await,
-            None => router.decide(command).await,
-        };
-        let Err(why) = decided else { return Ok(()) };
-        last = why;
-        // Another node changed the document first. Wait for that change to reach this node.
-        router
-            .has_heard(|state| {
-                read(state, tenant.as_str(), metric).is_none_or(|(newer, _)| newer > version)
-            })
-            .await;
-    }
-    Err(last)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

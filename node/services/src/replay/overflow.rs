@@ -1,25 +1,30 @@
-//! Keeps a replay from turning exact counts into `__other__`. A budget limits the keys that are in
-//! memory, and old ones leave with their windows. So history may have more keys than a replay can
-//! hold at once.
+//! Keeps a replay from moving counts into or out of `__other__` where that makes them worse.
+//!
+//! - A budget limits the keys that are in memory, and old ones leave with their windows. So history
+//!   may have more keys than a replay can hold at once.
+//! - Names beyond their budget share one metric, which is never recomputed. If a name has got room
+//!   since, its earlier events would be in both.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::cardinality::OTHER;
-use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
+use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::request::{
-    DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, Slice,
+    DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_protocol::time::Grain;
+use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::replay::Overflow;
 use tokio::time::Instant;
 
-use super::days::{ANSWER_TIME_MAX, shard_query};
+use super::days::{ANSWER_TIME_MAX, counted_in, kept_by_name, shard_query};
 use super::files::{FilesSeen, files_of};
 use super::order::Order;
 use super::read::ReplayError;
@@ -58,7 +63,76 @@ pub(super) async fn check(
             )));
         }
     }
+    match check_names(router, tenant, shard, &order.days).await {
+        Ok(()) => Ok(()),
+        Err(problem) if problem.code.is_retryable() => Err(problem.into()),
+        Err(problem) => Err(ReplayError::Permanent(problem.detail)),
+    }
+}
+
+/// Checks that the new windows of a shard have no events that were counted among the names beyond
+/// the budget.
+async fn check_names(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    shard: ShardId,
+    days: &[Days],
+) -> Result<(), Problem> {
+    let until = Instant::now() + ANSWER_TIME_MAX;
+    let names = router.look(shard, until, ShardState::replay_late_names).await?;
+    if names.is_empty() {
+        return Ok(());
+    }
+    let beyond =
+        shard_query(tenant, MetricSelector::Event(OTHER.to_owned()), Vec::new(), all_of(days));
+    if ask(router, shard, beyond).await?.cells.iter().all(|cell| cell.values.count == 0) {
+        return Ok(());
+    }
+    let by_name = async |query| {
+        let (answer, mut events) = (ask(router, shard, query).await?, BTreeMap::new());
+        for cell in &answer.cells {
+            let name = answer.groups[cell.group as usize].first().cloned().flatten();
+            *events.entry(name.unwrap_or_default()).or_insert(0) += cell.values.count;
+        }
+        Ok::<_, Problem>(events)
+    };
+    // A day at a time, because a query reads a limited number of raw events.
+    for from_ms in days.iter().flat_map(|days| (days.from_ms..days.to_ms).step_by(DAY_MS as usize))
+    {
+        let plan = all_of(&[Days { from_ms, to_ms: from_ms + DAY_MS }]);
+        // In this order, events that arrive in between do not look uncounted.
+        let kept = by_name(kept_by_name(tenant, &names, plan.clone())).await?;
+        let group_by = vec![DimensionRef::EventName];
+        let counted = by_name(ShardQuery { group_by, ..counted_in(tenant, &names, plan) }).await?;
+        if let Some((name, _)) = kept.iter().find(|(name, kept)| counted.get(*name) < Some(kept)) {
+            return Err(Problem::new(
+                ErrorCode::BadRange,
+                format!(
+                    "on {}, some events named `{name}` were counted as `{OTHER}`, because there were \
+                 too many names. Recomputing would count them twice: leave out that name or day",
+                    &rfc3339(from_ms)[..10]
+                ),
+            ));
+        }
+    }
     Ok(())
+}
+
+/// A plan that adds up these days.
+fn all_of(days: &[Days]) -> ScanPlan {
+    let slice = |&Days { from_ms, to_ms }| Slice { from_ms, to_ms, grain: Grain::Day, bucket: 0 };
+    ScanPlan { slices: days.iter().map(slice).collect(), buckets: 1 }
+}
+
+/// The answer of one shard.
+async fn ask(
+    router: &ShardRouter,
+    shard: ShardId,
+    query: ShardQuery,
+) -> Result<PartialAnswer, Problem> {
+    let answers = router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers;
+    let own = answers.into_iter().find(|(from, _)| *from == shard);
+    Ok(own.map(|(_, answer)| answer).transpose()?.unwrap_or_default().with_cells_only())
 }
 
 async fn in_old_windows(
@@ -68,19 +142,12 @@ async fn in_old_windows(
     of: OfMetric,
     days: &[Days],
 ) -> Result<Overflow, Problem> {
-    let slice = |&Days { from_ms, to_ms }| Slice { from_ms, to_ms, grain: Grain::Day, bucket: 0 };
-    let plan = ScanPlan { slices: days.iter().map(slice).collect(), buckets: 1 };
     let select = if of.is_defined { MetricSelector::Defined } else { MetricSelector::Event };
-    let ask = async |filters| {
-        let query = shard_query(tenant, select(of.metric.clone()), filters, plan.clone());
-        let answers = router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers;
-        let own = answers.into_iter().find(|(from, _)| *from == shard);
-        own.map(|(_, answer)| answer).transpose().map(Option::unwrap_or_default)
-    };
+    let query = |filters| shard_query(tenant, select(of.metric.clone()), filters, all_of(days));
     let (dimension, values) = (DimensionRef::Index(0), vec![Some(OTHER.to_owned())]);
-    let all = ask(Vec::new()).await?.with_cells_only();
+    let all = ask(router, shard, query(Vec::new())).await?;
     let events = all.cells.iter().map(|cell| cell.values.count).sum();
     let is_other = DimensionFilter { dimension, negated: false, values, like: None };
-    let beyond = ask(vec![is_other]).await?.other.counted;
+    let beyond = ask(router, shard, query(vec![is_other])).await?.other.counted;
     Ok(Overflow { of, events, beyond })
 }

@@ -331,6 +331,33 @@ async fn a_deletion_fails_before_it_turns_exact_counts_into_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_fails_before_it_counts_names_that_were_beyond_the_budget_twice() {
+    let node = TestNode::start_with(|config| {
+        (config.cluster.shards, config.cardinality.event_names) = (1, 10);
+    })
+    .await;
+    let time_ms = node.node().app().now_ms() - 60_000;
+    let event = |name: &str| json!({"event": name, "timestamp": time_ms});
+    send(&node, None, &(0..20).map(|n| event(&format!("name{n}"))).collect()).await;
+    send(&node, None, &json!(vec![event("buy"); 5])).await;
+    node.set(json!({"cardinality.event_names": "100"})).await;
+    in_time("room for the name", async {
+        while !node.get("/v1/query?metric=buy&range=1h").await.is_ok() {
+            send(&node, Some("buy"), &json!([event("buy")])).await;
+        }
+    })
+    .await;
+    let all = async || node.get("/v1/query?metric=*&range=1h").await.body["data"].take();
+    let before = all().await;
+    let failed = node.take_back("/v1/events/delete", json!({"import": "buy"})).await;
+    assert!(failed["failure"].to_string().contains("count them twice"), "{failed}");
+    // Names that have always had room are not in the way.
+    send(&node, Some("name0"), &json!([event("name0")])).await;
+    let done = node.take_back("/v1/events/delete", json!({"import": "name0"})).await;
+    assert_eq!((&done["state"], all().await), (&json!("done"), before), "{done}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_that_is_too_long_for_one_deletion_is_not_deleted_in_part() {
     let node = TestNode::start_with(|config| config.retention.day = Keep::Forever).await;
     let now_ms = node.node().app().now_ms();

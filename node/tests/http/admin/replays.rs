@@ -395,13 +395,16 @@ async fn a_metric_answers_for_its_events_only_if_it_has_counted_them_all_and_no_
     ten(&node, "e", "pro", 60).await;
     ten(&node, "f", "pro", 0).await;
     define("extended", &["e", "f"]).await;
+    // It has no dimensions, so `extended` could answer for it.
+    let both = json!({"name": "both", "event": ["e", "f"]});
+    assert!(node.post_json("/v1/definitions", &both).await.is_ok());
 
     let mut wrong = Vec::new();
     for (metric, query, group, count) in [
         ("too_late", "metric=a&group_by=plan", json!({"plan": "pro"}), 20),
         ("renamed", "metric=c&group_by=plan", json!({"plan": "free"}), 10),
         ("paused", "metric=d&group_by=plan", json!({"plan": "pro"}), 20),
-        ("extended", "metric=*&filter=event:e|f&group_by=plan", json!({"plan": "pro"}), 20),
+        ("extended", "metric=both&group_by=plan", json!({"plan": "pro"}), 20),
     ] {
         let before = asked(query).await;
         wrong.extend((before != json!([group, count, "raw"])).then_some((metric, before)));
