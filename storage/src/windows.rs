@@ -32,6 +32,7 @@ mod sums;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -272,6 +273,11 @@ pub const fn dropped_before_ms(grain: Grain, kept_from_ms: i64) -> i64 {
     last_ms.saturating_sub(last_ms.rem_euclid(span_ms)).saturating_add(span_ms)
 }
 
+/// Number of [`WindowStore`]s that this process has created. Each has its own range of block ids,
+/// because copies of blocks outlive the store when a replica installs a snapshot.
+static STORES: AtomicU64 = AtomicU64::new(0);
+const BLOCK_ID_BITS: u32 = 36;
+
 /// The windows of one shard; see the module documentation.
 pub struct WindowStore {
     settings: WindowSettings,
@@ -322,7 +328,7 @@ impl WindowStore {
             roll_up_queue: BTreeSet::new(),
             compaction_queue: BTreeSet::new(),
             history: History::default(),
-            next_block_id: 0,
+            next_block_id: STORES.fetch_add(1, Ordering::Relaxed) << BLOCK_ID_BITS,
             unions: Arc::new(block::totals::Unions::new(totals_budget.clone())),
             totals_budget,
         }

@@ -2,6 +2,7 @@
 
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::log_format::FORMAT_HISTORY;
+use tallymesh_storage::shard::held::TableOf;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 
 use super::*;
@@ -96,4 +97,12 @@ fn windows_that_left_early_are_added_to_those_that_come_later() {
         }
     }
     assert_same_answers(&left, &kept);
+}
+
+/// A replica that installs a snapshot gets a new state, while copies of its old blocks remain.
+#[test]
+fn blocks_of_a_new_state_are_not_mistaken_for_those_of_the_old_one() {
+    let of = TableOf::Windows(Grain::Minute);
+    let [old, new] = [(); 2].map(|()| golden_shard().state.held(of).pieces());
+    assert!(!old.is_empty() && old.iter().all(|old| new.iter().all(|new| old.id != new.id)));
 }
