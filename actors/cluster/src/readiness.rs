@@ -15,8 +15,8 @@ use tallymesh_replica::replicator::Replicator;
 use super::detector::has_majority;
 use super::detector::leaders::HEARTBEAT_VALID_FOR;
 use super::messages::{LastLog, NodeStatus};
-use super::meta::MemberState;
 use super::meta::group::META;
+use super::meta::{MemberState, MetaState};
 use super::{Cluster, REQUEST_TIMEOUT, Route};
 
 /// A starting node waits this long for every shard to have a leader. After that, one shard with a
@@ -42,6 +42,11 @@ impl Cluster {
     /// Whether the cluster's time is known. This requires clock readings from a majority.
     pub fn has_cluster_time(&self) -> bool {
         self.inner.clocks.is_known() || self.state().present().count() < 2
+    }
+
+    /// Whether this node hears a majority, and none of them has newer settings than `state`.
+    pub fn has_current_settings(&self, state: &MetaState) -> bool {
+        self.has_cluster_time() && !self.inner.leaders.has_newer_settings(state, self.now())
     }
 
     /// Records that another member reported this node as removed. The removal is final.

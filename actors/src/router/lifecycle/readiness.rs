@@ -84,6 +84,12 @@ impl ShardRouter {
             .collect()
     }
 
+    /// Whether this node may delete data by its retention settings. One that has been away may have
+    /// shorter ones than the cluster.
+    pub fn has_current_settings(&self) -> bool {
+        self.cluster().is_none_or(|cluster| cluster.has_current_settings(&cluster.state()))
+    }
+
     /// Whether this node is responsible for a task that one node does for the whole cluster.
     pub fn is_on_duty(&self, work: &str) -> bool {
         self.cluster().is_none_or(|cluster| cluster.is_on_duty(work))

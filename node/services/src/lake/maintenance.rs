@@ -307,7 +307,7 @@ impl History {
     /// Tells a shard of exceptions to the retention, and has the windows of such metrics expire.
     /// Returns whether there was anything to do.
     async fn apply_own_retention(&self, router: &ShardRouter, shard: ShardId, now_ms: i64) -> bool {
-        if !Task::RemoveExpiredMetrics.is_supported(router) {
+        if !Task::RemoveExpiredMetrics.is_supported(router) || !router.has_current_settings() {
             return false;
         }
         let own = router.agreed().state().own_retention();

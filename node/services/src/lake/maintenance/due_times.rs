@@ -63,9 +63,11 @@ pub fn number_in_names(own: &OwnRetention) -> u32 {
     number_of(own) ^ u32::from(own.longest().raw > own.others.raw)
 }
 
-/// Returns the retention settings if some raw events are kept for less time than others.
+/// Returns the retention settings if some raw events are kept for less time than others, and this
+/// node can be sure of that.
 pub fn shorter(router: &ShardRouter) -> Option<Arc<OwnRetention>> {
-    router.agreed().own_retention().filter(|own| own.has_shorter_raw()).cloned()
+    let is_current = router.has_current_settings();
+    router.agreed().own_retention().filter(|own| is_current && own.has_shorter_raw()).cloned()
 }
 
 /// Adds the due time to the name of a new file.
