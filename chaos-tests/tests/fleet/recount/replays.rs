@@ -69,3 +69,20 @@ async fn the_past_of_a_metric_is_whole_whoever_is_lost_while_it_is_counted() -> 
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_replica_of_the_events_finds_their_first_day() -> Result<()> {
+    let fleet =
+        Fleet::start(FleetOptions { shards: SHARDS, ..FleetOptions::new(4, binary()?) }).await?;
+    let event = json!({"event": "buy", "event_id": "1", "timestamp": wall_ms() - 77 * 86_400_000});
+    post(&fleet, 0, "/v1/events", &event).await?;
+    post(&fleet, 0, "/v1/definitions", &json!({"name": "sales", "event": ["buy"]})).await?;
+    let dry = json!({"metric": "sales", "dry_run": true});
+    let first = post(&fleet, 0, "/v1/replays", &dry).await?;
+    for node in 0..4 {
+        let planned = post(&fleet, node, "/v1/replays", &dry).await?;
+        let is_right = planned["events"] == 1 && planned["days"] == first["days"];
+        ensure!(is_right, "node {node}: {planned}");
+    }
+    Ok(())
+}

@@ -230,7 +230,7 @@ async fn begin(
         );
         return Err(bad("metric", detail).into());
     };
-    let days = days_of(&app.router, &caller, &metric, from, to)?;
+    let days = days_of(&app.router, &caller, &metric, from, to).await?;
     let looked = plan(&app.router, &caller, &definition, days).await?;
     if dry_run {
         return Ok(Json(Replay::new(&metric, &looked)));

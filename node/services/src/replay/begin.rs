@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
+use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
+use tallymesh_protocol::query::request::{MetricQuery, Partial, QueryParams};
 use tallymesh_protocol::replay::{DAYS_MAX, Days};
+use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
-use super::days::{DaySurvey, survey};
+use super::days::{ANSWER_TIME_MAX, DaySurvey, survey};
 use super::order::{self, Order};
 use super::uncounted;
 use crate::node::ids::IdGenerator;
@@ -20,11 +22,44 @@ pub fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
 }
 
+/// The first of these days on which a tenant may have raw events, or else today, as its start in
+/// UTC milliseconds.
+async fn first_day_ms(router: &ShardRouter, tenant: &Tenant, days: Days) -> Result<i64, Problem> {
+    let now_ms = router.clock().wall_ms();
+    let here_ms = router.local().oldest_raw_event_ms(tenant.as_str()).unwrap_or(now_ms);
+    let (mut from_ms, mut to_ms) =
+        (days.from_ms, Grain::Day.floor(here_ms.clamp(days.from_ms, now_ms)));
+    // Shards without a replica on this node may have older events. Mostly they do not, so the
+    // binary search begins with that question.
+    let mut before_ms = to_ms;
+    while router.cluster().is_some() && from_ms < to_ms {
+        let older = ShardEventsQuery {
+            tenant: tenant.as_str().to_owned(),
+            names: None,
+            filters: Vec::new(),
+            user: None,
+            search: None,
+            from_ms,
+            before: Place { time_ms: before_ms, shard: 0, number: 0 },
+            limit: 1,
+        };
+        let mut may_have = false;
+        for (_, found) in router.find_events(&older, ANSWER_TIME_MAX, Partial::Fail).await {
+            let found = found?;
+            may_have |= !found.events.is_empty() || found.rest.is_some();
+        }
+        (from_ms, to_ms) =
+            if may_have { (from_ms, before_ms - DAY_MS) } else { (before_ms, to_ms) };
+        before_ms = Grain::Day.ceil(from_ms.midpoint(to_ms));
+    }
+    Ok(to_ms)
+}
+
 /// The whole days that overlap the range from `from` to `to`.
 ///
 /// # Errors
-/// 422 for an invalid time.
-pub fn days_of(
+/// 422 for an invalid time. Without `from`, also if a shard does not answer.
+pub async fn days_of(
     router: &ShardRouter,
     caller: &Caller,
     metric: &str,
@@ -34,18 +69,15 @@ pub fn days_of(
     let now_ms = router.clock().wall_ms();
     // Clients in other time zones, or with a fast clock, may have sent events dated tomorrow.
     let end_ms = Grain::Day.floor(now_ms) + 2 * DAY_MS;
-    let oldest_ms = || {
-        router
-            .local()
-            .oldest_raw_event_ms(caller.tenant.as_str())
-            .unwrap_or(now_ms)
-            .max(end_ms - DAYS_MAX as i64 * DAY_MS)
-    };
     let Some(from) = from else {
         if to.is_some() {
             return Err(bad("to", "`to` needs a `from`"));
         }
-        return Ok(Days { from_ms: Grain::Day.floor(oldest_ms().min(now_ms)), to_ms: end_ms });
+        let longest = Days { from_ms: end_ms - DAYS_MAX as i64 * DAY_MS, to_ms: end_ms };
+        return Ok(Days {
+            from_ms: first_day_ms(router, &caller.tenant, longest).await?,
+            ..longest
+        });
     };
     let has_end = to.is_some();
     let pairs =
@@ -157,7 +189,7 @@ pub async fn define_with_past(
     }
     let is_new = known.is_none();
     let definition = known.unwrap_or_else(|| definition.clone());
-    let days = days_of(router, caller, &definition.name, None, None)?;
+    let days = days_of(router, caller, &definition.name, None, None).await?;
     let looked = plan(router, caller, &definition, days).await?;
     if looked.whole.is_empty() {
         return Err(no_complete_day(&looked));
