@@ -6,6 +6,8 @@ mod deletions;
 mod history;
 #[cfg(feature = "lake")]
 mod repair;
+#[cfg(feature = "lake")]
+mod settings;
 
 use std::collections::BTreeMap;
 use std::path::Path;

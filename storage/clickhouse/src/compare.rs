@@ -180,6 +180,21 @@ pub async fn months(server: &Server) -> Result<BTreeMap<(Grain, i64), u64>, Fail
         .collect())
 }
 
+/// Returns a time in each month with windows of a grain, in UTC milliseconds. Unlike [`months`],
+/// this reads the rows.
+///
+/// # Errors
+/// Errors of ClickHouse.
+pub async fn months_with_rows(server: &Server, grain: Grain) -> Result<BTreeSet<i64>, Failure> {
+    let sql = format!(
+        "SELECT toUnixTimestamp(min(time)) FROM {} GROUP BY toYYYYMM(time) {}",
+        server.place().read_from(grain),
+        settings()
+    );
+    let rows: Vec<(i64,)> = server.ask(&sql).await?;
+    Ok(rows.into_iter().map(|(first,)| first * 1_000).collect())
+}
+
 /// Lists the windows of a shard, or of one of its metrics, whose row is older than the given
 /// version. Returns the start (UTC milliseconds) and [`crate::rows::row_key`] of each.
 ///

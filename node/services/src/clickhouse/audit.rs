@@ -17,7 +17,7 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::audit::CopyAudit;
 
 use super::count::{CONTENT, Counted, Days, Names, count};
-use super::read::{self, has_own_times, own_whole_from_ms, whole_from_ms};
+use super::read::{self, own_whole_from_ms, whole_from_ms};
 use super::{Export, TICK};
 
 /// Maximum number of times that differences are checked, because the rows may still be in flight.
@@ -244,11 +244,8 @@ impl Export {
             return Ok(());
         }
         for Month { stretch: month, .. } in self.survey(shards.clone()).await.map_err(refused)? {
-            let whole_from_ms = whole_from_ms(
-                &self.router.agreed().retention_of_shards(),
-                month.grain,
-                self.clock.wall_ms(),
-            );
+            let whole_from_ms =
+                whole_from_ms(&self.router.agreed(), month.grain, self.clock.wall_ms());
             let within =
                 whole_from_ms.max(period.start).max(month.from_ms)..period.end.min(month.to_ms);
             if within.is_empty() {
@@ -340,11 +337,9 @@ impl Export {
                 by_metric(grain, &ours, windows.into_iter(), &looked.metric_of)
             {
                 // ClickHouse may keep windows that have expired here.
-                let name = metric
-                    .and_then(|metric| looked.name_of(metric))
-                    .filter(|_| has_own_times(&agreed));
-                if name.is_some_and(|(_, tenant, name)| {
-                    start_ms < own_whole_from_ms(&agreed, tenant, name, grain, now_ms)
+                let gone = &looked.names.own_gone;
+                if metric.and_then(|metric| looked.name_of(metric)).is_some_and(|name| {
+                    start_ms < own_whole_from_ms(&agreed, gone, name, grain, now_ms)
                 }) {
                     continue;
                 }

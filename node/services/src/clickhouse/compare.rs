@@ -49,14 +49,15 @@ impl Export {
     pub(super) async fn survey(&self, shards: Vec<ShardId>) -> Result<Vec<Month>, Failure> {
         let replicas = self.prepare().await?;
         // If the database user may not list the files, every month is compared each time.
-        let files = replicas.on_first(compare::months).await.unwrap_or_default();
+        let files = replicas.on_first(compare::months).await.ok();
         let mut months: BTreeMap<(Grain, i64), Stretch> = BTreeMap::new();
         for &grain in &self.grains {
-            let mut all: BTreeSet<i64> = files
-                .keys()
-                .filter(|(of, _)| *of == grain)
-                .map(|(_, start_ms)| *start_ms)
-                .collect();
+            let mut all: BTreeSet<i64> = match &files {
+                Some(files) => {
+                    files.keys().filter(|(of, _)| *of == grain).map(|(_, ms)| *ms).collect()
+                }
+                None => replicas.on_first(|one| compare::months_with_rows(one, grain)).await?,
+            };
             all.insert(self.clock.wall_ms());
             for &shard in &shards {
                 all.extend(
@@ -71,6 +72,7 @@ impl Export {
                 .filter_map(|time_ms| Stretch::month(grain, time_ms));
             months.extend(months_of.map(|month| ((grain, month.from_ms), month)));
         }
+        let files = files.unwrap_or_default();
         Ok(months
             .into_iter()
             .map(|(place, stretch)| Month { stretch, files: files.get(&place).copied() })
@@ -100,11 +102,10 @@ impl Export {
         // ClickHouse is read first, so that events which arrive meanwhile are known as changes.
         let theirs =
             replicas.on_first(|one| compare::sums(one, stretch, shards, Grain::Day)).await?;
-        let whole_from_ms = whole_from_ms(
-            &self.router.agreed().retention_of_shards(),
-            stretch.grain,
-            self.clock.wall_ms(),
-        );
+        let whole_from_ms =
+            whole_from_ms(&self.router.agreed(), stretch.grain, self.clock.wall_ms());
+        // Hours are the smallest unit of a comparison.
+        let whole_from_ms = stretch.grain.max(Grain::Hour).ceil(whole_from_ms.max(i64::MIN / 2));
         let within = whole_from_ms.max(stretch.from_ms)..stretch.to_ms;
         let mut ours = Vec::with_capacity(shards.len());
         for &shard in shards {
@@ -124,9 +125,9 @@ impl Export {
         }
         let all: BTreeSet<i64> = ours.iter().flat_map(|(_, days)| days).copied().collect();
         let mut differing = Vec::new();
-        for day_ms in all.into_iter().filter(|day_ms| *day_ms >= whole_from_ms) {
+        for day_ms in all {
             let day = Stretch {
-                from_ms: day_ms.max(stretch.from_ms),
+                from_ms: day_ms.max(within.start),
                 to_ms: (day_ms + DAY_MS).min(stretch.to_ms),
                 ..stretch
             };
@@ -217,8 +218,10 @@ impl Export {
                     theirs.and_then(|theirs| theirs.get(name)) == Some(sums)
                 };
                 for (&(_, metric), sums) in sums.range(metrics.clone()) {
-                    if names.metrics.get(metric as usize).is_some_and(|name| !is_there(name, sums))
-                    {
+                    let is_due = |name: &MetricName| {
+                        !is_there(name, sums) && !self.is_past_own_time(names, name, hour)
+                    };
+                    if names.metrics.get(metric as usize).is_some_and(is_due) {
                         let (from_ms, to_ms) = (hour.from_ms, hour.to_ms);
                         differing.push(Differing {
                             shard: names.shard,
@@ -230,7 +233,7 @@ impl Export {
                     }
                 }
                 if let Some(theirs) = theirs {
-                    self.withdraw(names.shard, hour, theirs).await?;
+                    self.withdraw(names, hour, theirs).await?;
                 }
                 for (name, theirs) in theirs.into_iter().flatten() {
                     let metric =
@@ -238,7 +241,7 @@ impl Export {
                     let here =
                         u32::try_from(metric).ok().and_then(|metric| sums.get(&(hour_ms, metric)));
                     if theirs.windows > here.map_or(0, |here| here.windows) {
-                        self.withdraw_replaced(names.shard, hour, name, *index).await?;
+                        self.withdraw_replaced(names, hour, name, *index).await?;
                     }
                 }
             }
@@ -251,12 +254,12 @@ impl Export {
     /// metric is checked separately; see [`Self::withdraw_replaced`].
     async fn withdraw(
         &self,
-        shard: ShardId,
+        names: &Names,
         stretch: Stretch,
         there: &BTreeMap<MetricName, Sums>,
     ) -> Result<(), Failure> {
-        let epoch = self.epoch();
-        if epoch == 0 || there.keys().any(|metric| self.is_past_own_time(metric, stretch)) {
+        let (shard, epoch) = (names.shard, self.epoch());
+        if epoch == 0 || there.keys().any(|metric| self.is_past_own_time(names, metric, stretch)) {
             return Ok(());
         }
         let replicas = self.prepare().await?;
@@ -270,15 +273,15 @@ impl Export {
     /// `index`.
     async fn withdraw_replaced(
         &self,
-        shard: ShardId,
+        names: &Names,
         stretch: Stretch,
         metric: &MetricName,
         index: u64,
     ) -> Result<(), Failure> {
-        if self.is_past_own_time(metric, stretch) {
+        if self.is_past_own_time(names, metric, stretch) {
             return Ok(());
         }
-        let newer = version(self.epoch(), index.saturating_add(1));
+        let (shard, newer) = (names.shard, version(self.epoch(), index.saturating_add(1)));
         let replicas = self.prepare().await?;
         let old = replicas
             .on_first(|one| compare::written_before(one, stretch, shard, Some(metric), newer))
@@ -288,11 +291,11 @@ impl Export {
 
     /// Whether the windows are missing from the shard because the metric's retention has expired
     /// them. Such windows stay in ClickHouse.
-    fn is_past_own_time(&self, metric: &MetricName, stretch: Stretch) -> bool {
+    fn is_past_own_time(&self, names: &Names, metric: &MetricName, stretch: Stretch) -> bool {
         let whole_from_ms = own_whole_from_ms(
             &self.router.agreed(),
-            &metric.1,
-            &metric.2,
+            &names.own_gone,
+            metric,
             stretch.grain,
             self.clock.wall_ms(),
         );

@@ -13,7 +13,7 @@ use tallymesh_protocol::hash::{ShardId, key_hash};
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::RowKeys;
-use tallymesh_storage::windows::Departed;
+use tallymesh_storage::windows::{Departed, OwnGone};
 
 use super::HISTORY_TIMEOUT;
 use super::read::{look, undecodable};
@@ -23,11 +23,13 @@ pub struct Names {
     pub shard: ShardId,
     pub keys: Arc<RowKeys>,
     pub metrics: Vec<MetricName>,
+    pub own_gone: Arc<OwnGone>,
 }
 
 impl Names {
     pub fn of(shard: ShardId, state: &ShardState) -> Self {
-        Self { shard, keys: state.row_keys().into(), metrics: state.metric_names() }
+        let own_gone = state.own_gone().clone();
+        Self { shard, keys: state.row_keys().into(), metrics: state.metric_names(), own_gone }
     }
 }
 

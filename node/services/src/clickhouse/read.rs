@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use tallymesh_actors::{Agreed, ShardRouter};
+use tallymesh_clickhouse::compare::MetricName;
 use tallymesh_clickhouse::flush::Wanted;
 use tallymesh_clickhouse::rows::{Row, date_time, version};
 use tallymesh_cluster::meta::clickhouse::Spreads;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::key::{DEFAULT_DIMENSIONS, KeyView, MetricKind};
 use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::{ExtraKeys, PinnedKeys, PinnedWindows, WindowsOf};
-use tallymesh_storage::windows::WindowRow;
+use tallymesh_storage::windows::{OwnGone, WindowRow};
 use tokio::time::Instant;
 
 use super::files::{BatchFiles, Unreadable};
@@ -40,8 +42,17 @@ pub fn undecodable(shard: ShardId) -> String {
     format!("windows of shard {shard} cannot be decoded; the node's log says why")
 }
 
-/// Event time from which windows of a grain are complete, UTC milliseconds.
-pub fn whole_from_ms(retention: &Retention, grain: Grain, now_ms: i64) -> i64 {
+/// Event time from which the windows of a grain are complete for some metric, UTC milliseconds.
+pub fn whole_from_ms(agreed: &Agreed, grain: Grain, now_ms: i64) -> i64 {
+    let mut longest = agreed.retention_of_shards();
+    if has_own_times(agreed) {
+        // A metric with a longer retention has lost nothing to an earlier general one.
+        longest.whole_since = agreed.state().evicted;
+    }
+    kept_from_ms(&longest, grain, now_ms)
+}
+
+fn kept_from_ms(retention: &Retention, grain: Grain, now_ms: i64) -> i64 {
     let since = &retention.whole_since;
     let (kept_ms, whole_ms) = match grain {
         Grain::Minute => (retention.minute_ms, since.minute_ms),
@@ -54,22 +65,35 @@ pub fn whole_from_ms(retention: &Retention, grain: Grain, now_ms: i64) -> i64 {
 
 /// Whether some metrics have, or once had, a shorter retention than others. Lengthening a retention
 /// does not bring windows back.
-pub fn has_own_times(agreed: &Agreed) -> bool {
+fn has_own_times(agreed: &Agreed) -> bool {
     agreed.own_retention().is_some() || !agreed.state().own_whole.is_none()
 }
 
-/// Like [`whole_from_ms`], for a metric that may have its own retention. Rounded up to whole days.
+/// Like [`whole_from_ms`], for a metric that may have its own retention. `gone` is what the shard
+/// has deleted, which the cluster's settings no longer show after some changes of them.
 pub fn own_whole_from_ms(
     agreed: &Agreed,
-    tenant: &str,
-    metric: &str,
+    gone: &OwnGone,
+    (kind, tenant, metric): &MetricName,
     grain: Grain,
     now_ms: i64,
 ) -> i64 {
-    Grain::Day.ceil(
-        whole_from_ms(&agreed.retention_of(&Tenant::new(tenant), metric), grain, now_ms)
-            .max(i64::MIN / 2),
-    )
+    let retention = agreed.retention_of(&Tenant::new(tenant), metric);
+    let (tenant, metric) = (tenant.clone(), metric.clone());
+    let of = OfMetric { tenant, metric, is_defined: *kind == MetricKind::Defined };
+    kept_from_ms(&retention, grain, now_ms).max(gone.before_ms(&of, grain).unwrap_or(i64::MIN))
+}
+
+/// The names of the dimensions in the keys of a defined metric. Keys outlast the removal of their
+/// metric, or of its last dimensions.
+fn dimensions_of(agreed: &Agreed, tenant: &str, metric: &str) -> Vec<String> {
+    let defined = agreed.definitions_of(&Tenant::new(tenant)).get(metric);
+    let mut names = defined.map(|known| known.definition.dimensions.clone()).unwrap_or_default();
+    let mut former = agreed.state().former_dimensions();
+    if let Some((.., all)) = former.find(|of| (of.0.as_str(), of.1) == (tenant, metric)) {
+        names.extend(all.iter().skip(names.len()).cloned());
+    }
+    names
 }
 
 /// Encoded rows, by shard of ClickHouse and by grain.
@@ -88,7 +112,8 @@ pub struct RollupReader {
     defined_dimensions: HashMap<String, HashMap<String, Vec<String>>>,
     /// Since when windows are complete, by tenant, metric and grain. `None` if all metrics have the
     /// same retention.
-    own_whole_from_ms: Option<HashMap<(String, String, Grain), i64>>,
+    own_whole_from_ms: Option<HashMap<(MetricName, Grain), i64>>,
+    own_gone: Arc<OwnGone>,
     now_ms: i64,
     rows: u64,
 }
@@ -138,15 +163,14 @@ impl RollupReader {
                 .into_iter()
                 .map(|grain| (grain, state.pin_windows(grain, &windows)))
                 .collect();
-            (state.applied_index(), state.pin_keys(&windows), pinned)
+            (state.applied_index(), state.pin_keys(&windows), pinned, state.own_gone().clone())
         };
         // Read the epoch before the data: if it increases meanwhile, the rows must not seem newer
         // than they are.
         let epoch = export.epoch();
-        let (index, keys, pinned) =
+        let (index, keys, pinned, own_gone) =
             look(&export.router, shard, pin).await.ok_or(ReadError::NoAnswer)?;
         let agreed = export.router.agreed();
-        let retention = agreed.retention_of_shards();
         let mut grains = Vec::with_capacity(pinned.len());
         for (grain, mut windows) in pinned {
             let unreadable = files.open(export, &mut windows).await;
@@ -163,7 +187,7 @@ impl RollupReader {
             let Ok(Ok((windows, extra))) = tokio::task::spawn_blocking(read).await else {
                 return Err(ReadError::Undecodable);
             };
-            let whole_from_ms = whole_from_ms(&retention, grain, now_ms);
+            let whole_from_ms = whole_from_ms(&agreed, grain, now_ms);
             grains.push(GrainWindows { grain, whole_from_ms, extra, windows });
         }
         Ok(Self {
@@ -173,6 +197,7 @@ impl RollupReader {
             grains,
             version: version(epoch, index),
             own_whole_from_ms: has_own_times(&agreed).then(HashMap::new),
+            own_gone,
             now_ms,
             agreed,
             default_dimensions: DEFAULT_DIMENSIONS.map(str::to_owned).to_vec(),
@@ -199,9 +224,9 @@ impl RollupReader {
                 continue;
             }
             if let Some(known) = &mut self.own_whole_from_ms {
-                let place = (key.tenant.to_owned(), key.metric.to_owned(), *grain);
-                let of = |(tenant, metric, grain): &(String, String, Grain)| {
-                    own_whole_from_ms(&self.agreed, tenant, metric, *grain, self.now_ms)
+                let place = ((key.kind, key.tenant.to_owned(), key.metric.to_owned()), *grain);
+                let of = |(metric, grain): &(MetricName, Grain)| {
+                    own_whole_from_ms(&self.agreed, &self.own_gone, metric, *grain, self.now_ms)
                 };
                 if window.start_ms < *known.entry(place).or_insert_with_key(of) {
                     continue;
@@ -215,10 +240,7 @@ impl RollupReader {
                         .get(key.tenant)
                         .is_some_and(|of_tenant| of_tenant.contains_key(key.metric))
                     {
-                        let dimensions = self
-                            .agreed
-                            .definitions_of(&Tenant::new(key.tenant))
-                            .dimensions_of(key.metric);
+                        let dimensions = dimensions_of(&self.agreed, key.tenant, key.metric);
                         self.defined_dimensions
                             .entry(key.tenant.to_owned())
                             .or_default()
