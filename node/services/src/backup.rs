@@ -31,12 +31,13 @@ use crate::config;
 use crate::config::backup::{as_path, check_url};
 use crate::lake::History;
 use crate::node::pause;
+use crate::replay::order;
 use manifest::Manifest;
 use place::Place;
 use record::{Made, Record};
 use seal::Seal;
 use vault::Vault;
-use writer::{BackupWriter, Progress, take_all};
+use writer::{BackupWriter, Progress, Taken, take_all};
 
 /// How often to check the schedule.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -238,10 +239,13 @@ impl Backups {
                 continue;
             };
             let work = async {
-                tokio::select! {
+                self.hold_rows(ROWS_HELD_MS).await;
+                let made = tokio::select! {
                     made = self.carry_out(&order, began_ms, &progress) => made,
                     Ok(()) = cancelled => Err("it was cancelled".to_owned()),
-                }
+                };
+                self.hold_rows(0).await;
+                made
             };
             let Some(made) = context.wait(work).await else { return };
             let (made, removed, mut warning) = match made {
@@ -296,28 +300,34 @@ impl Backups {
         !has_rest && record.last.is_none_or(|last| !lasts(last.made_ms, every_ms))
     }
 
+    /// Keeps journey rows from moving between shards, so that the snapshots have each of them
+    /// exactly once. A shard that misses this message notices any loss after a restore.
+    async fn hold_rows(&self, for_ms: u32) {
+        if let Err(why) = self.router.tell_about_rows(Message::Hold { for_ms }).await {
+            tracing::info!(why, "a shard was not told to hold or release its journey rows");
+        }
+    }
+
+    /// Refuses a place with a backup that this cluster has not made, and that has more events. Then
+    /// its data directories are older copies, whose backups would displace those of the original.
+    async fn check_lineage(&self, vault: &Vault<'_>, taken: &[Taken]) -> Result<(), String> {
+        let Some(newest) = vault.backups().await?.pop() else { return Ok(()) };
+        // A backup that cannot be read must not prevent new ones.
+        let Ok(theirs) = vault.read(&newest).await else { return Ok(()) };
+        let is_known = self.record().last.is_some_and(|last| last.made_ms >= theirs.made_ms);
+        let mut shards = theirs.shards.iter().zip(taken);
+        if is_known || shards.all(|(theirs, (_, ours))| theirs.events <= ours.events) {
+            return Ok(());
+        }
+        Err(format!(
+            "the backup {newest} there has events that this cluster lacks, so this one is a clone or \
+             was rolled back: restore that backup, or write backups to another place"
+        ))
+    }
+
     /// Makes a backup. Returns it, the number of old backups that were removed, and any problem
     /// with removing them.
     async fn carry_out(
-        &self,
-        order: &Order,
-        began_ms: i64,
-        progress: &Progress,
-    ) -> Result<(Made, usize, Option<String>), String> {
-        // Journey rows move between shards. While they wait, the snapshots have each of them
-        // exactly once. A shard that misses this message notices any loss after a restore.
-        let hold = async |for_ms| {
-            if let Err(why) = self.router.tell_about_rows(Message::Hold { for_ms }).await {
-                tracing::info!(why, "a shard was not told to hold or release its journey rows");
-            }
-        };
-        hold(ROWS_HELD_MS).await;
-        let made = self.copy_all(order, began_ms, progress).await;
-        hold(0).await;
-        made
-    }
-
-    async fn copy_all(
         &self,
         order: &Order,
         began_ms: i64,
@@ -330,6 +340,7 @@ impl Backups {
         let is_encrypted = seal.is_some();
         let vault = Vault::new(&place, self.router.cluster_id()).with_key(seal);
         let _reading = self.history.reading();
+        let ended_orders = order::ended_lately(self.router.agreed().state(), began_ms);
         let taken = take_all(&self.router).await?;
         let events: u64 = taken.iter().map(|(_, contents)| contents.events).sum();
         let made = |id: String, bytes: u64, new_bytes: u64| Made {
@@ -352,6 +363,11 @@ impl Backups {
             return Ok((made(String::new(), bytes, new_bytes), 0, None));
         }
         record::begin(&self.router, &self.node, began_ms).await?;
+        // The metadata must be newer than all shards: a shard that uses a metric definition which
+        // its cluster does not know refuses events. But it must not be much newer, or it would
+        // tell of replays that the shards have not seen.
+        let state = self.router.agreed().state().clone();
+        self.check_lineage(&vault, &taken).await?;
         let writer = BackupWriter::new(&self.router, &self.history, &vault, progress).await?;
         let writer = writer.allowing_missing(order.allow_missing);
         progress.total.store(writer.sizes(&taken).0.max(1), Ordering::Relaxed);
@@ -365,9 +381,6 @@ impl Backups {
         // within a second.
         let id = ids.find(|id| !others.contains(id)).unwrap_or_default();
         record::confirm(&self.router, &self.node, began_ms).await?;
-        // The metadata must be newer than all shards: a shard that uses a metric definition which
-        // its cluster does not know refuses events.
-        let state = self.router.agreed().state().clone();
         let metadata = writer
             .copy_metadata(serde_json::to_vec(&*state).map_err(|e| e.to_string())?.into())
             .await?;
@@ -380,6 +393,7 @@ impl Backups {
             new_bytes: progress.new.load(Ordering::Relaxed),
             metadata,
             shards,
+            ended_orders,
         };
         vault.write(&manifest).await?;
         let (removed, warning) = match order.keep {

@@ -133,12 +133,18 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
              --lift"
         );
     }
-    if let Some(horizon_ms) = restored.horizon_ms {
-        println!(
+    if let Some(horizon) = restored.horizon {
+        let advice = if horizon.is_enough {
             "You can resend the events since the backup, and none is counted twice: event ids are \
-             now remembered for {}. Afterwards, reset that with: tallymesh cluster settings \
-             dedup.horizon=24h",
-            Period::ms(horizon_ms / 1_000 * 1_000)
+             now remembered for"
+        } else {
+            "Resend only events that are not in the backup, or they count twice: it is too old, as \
+             event ids are remembered for at most"
+        };
+        println!(
+            "{advice} {}. Afterwards, reset that with: tallymesh cluster settings dedup.horizon={}",
+            Period::ms(horizon.after_ms / 1_000 * 1_000),
+            Period::ms(horizon.before_ms)
         );
     }
     println!(

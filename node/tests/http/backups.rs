@@ -17,7 +17,7 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_storage::shard::backup::SnapshotContents;
 
-use super::harness::{TestNode, in_time};
+use super::harness::{TestNode, answer, in_time};
 use super::lake::{crowded, numbers, send};
 
 pub async fn back_up(node: &TestNode, order: Value) -> Value {
@@ -377,7 +377,7 @@ async fn events_that_were_taken_back_while_a_backup_was_made_are_gone_from_all_o
         vault.read(&found[0].id).await.expect("reads"),
         vault.read(&found[1].id).await.expect("reads"),
     );
-    // Shards are saved first, the cluster's metadata last.
+    // Shards are saved before the cluster's metadata.
     for (shards, name) in [(before.shards.clone(), "before"), (after.shards, "after")] {
         let between = Manifest { metadata: after.metadata.clone(), shards, ..before.clone() };
         let config = at(&node, &dir.path().join(name));
@@ -392,6 +392,74 @@ async fn events_that_were_taken_back_while_a_backup_was_made_are_gone_from_all_o
         let gone = node.get("/v1/events?filter=import_label:march").await.body;
         assert_eq!(gone["data"], json!([]), "{name}: {gone}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_of_the_data_directory_does_not_displace_the_backups_of_the_original() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (backups, clone) = (dir.path().join("backups"), dir.path().join("clone"));
+    let order = json!({"url": backups.display().to_string(), "keep": 1});
+    let mut node = TestNode::start().await;
+    send(&node, 0, 100).await;
+    node.stop().await;
+    let mut copy = std::process::Command::new("cp");
+    assert!(
+        copy.arg("-a")
+            .arg(&node.config.node.data_dir)
+            .arg(&clone)
+            .status()
+            .expect("runs")
+            .success()
+    );
+    node.restart_with(|_| {}).await;
+    send(&node, 100, 200).await;
+    back_up(&node, order.clone()).await;
+    let place = Place::open(&backups.display().to_string()).expect("opens");
+    let before = list(&place).await.expect("lists");
+
+    node.restart_with(|config| config.node.data_dir = clone.display().to_string()).await;
+    let refused = back_up(&node, order).await;
+    assert!(refused.to_string().contains("is a clone or was rolled back"), "{refused}");
+    assert_eq!(list(&place).await.expect("lists"), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_that_ended_just_before_a_backup_is_not_repeated() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start().await;
+    assert!(
+        node.post_json("/v1/events", &json!({"event": "a", "import_label": "march"})).await.is_ok()
+    );
+    let done = node.take_back("/v1/events/delete", json!({"import": "march"})).await;
+    let backups = dir.path().join("backups");
+    back_up(&node, json!({"url": backups.display().to_string()})).await;
+    let config = at(&node, &dir.path().join("restored"));
+    bring(&node, &backups, &config).await.expect("restored");
+    node.restart_with(|own| *own = config).await;
+    // That includes the time at which it ended.
+    assert_eq!(node.get("/v1/events/deletions").await.body["data"][0], done);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_backup_does_not_hold_up_a_request_to_forget_somebody() {
+    let node = TestNode::start().await;
+    assert!(node.post_json("/v1/events", &json!({"event": "a", "user_id": "ada"})).await.is_ok());
+    // This bucket never answers.
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let address = silent.local_addr().expect("is bound");
+    let url = format!("s3://bucket/a?endpoint=http://{address}&region=none");
+    assert!(node.post_json("/v1/backups", &json!({"url": url})).await.is_ok());
+    in_time("the start", async {
+        while node.node().app().backups.record().running.is_none() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    assert!(answer(node.request(reqwest::Method::DELETE, "/v1/backups")).await.is_ok());
+    assert_eq!(
+        node.take_back("/v1/events/forget", json!({"users": ["ada"]})).await["state"],
+        "done"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -58,6 +58,9 @@ pub struct Manifest {
     pub metadata: Vec<Piece>,
     /// The shards, ordered by shard number.
     pub shards: Vec<SavedShard>,
+    /// Numbers of the replays and deletions that had ended shortly before the shards were saved.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_orders: Vec<u64>,
 }
 
 #[derive(Serialize, Deserialize)]

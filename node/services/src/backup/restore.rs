@@ -17,7 +17,7 @@ use tallymesh_lake::digest;
 use tallymesh_protocol::alert::Silence;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
+use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
@@ -54,8 +54,17 @@ pub struct Restored {
     pub events: u64,
     /// Whether there are alert rules, which are now silenced.
     pub is_silent: bool,
-    /// The new deduplication horizon, if it had to be extended.
-    pub horizon_ms: Option<u64>,
+    /// Set if the deduplication horizon had to be extended.
+    pub horizon: Option<Horizon>,
+}
+
+/// A deduplication horizon that was extended, in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Horizon {
+    pub before_ms: u64,
+    pub after_ms: u64,
+    /// Whether it reaches back to the backup.
+    pub is_enough: bool,
 }
 
 /// The deduplication horizon that is needed to recognize events which are sent again after the
@@ -144,11 +153,10 @@ pub async fn restore(
     let mut state: MetaState = serde_json::from_slice(&state)
         .map_err(|e| format!("the cluster metadata in the backup cannot be read: {e}"))?;
     let now_ms = machine.clock.wall_ms();
-    let horizon_ms = extend_dedup_horizon(&mut state, manifest, now_ms);
+    let extended = extend_dedup_horizon(&mut state, manifest, now_ms);
     let is_silent = !with_alerts && silence(&mut state, manifest, now_ms)?;
     forget_backups(&mut state, now_ms)?;
-    // Allows for clock differences between nodes.
-    order::resume(&mut state, manifest.made_ms.saturating_sub(MINUTE_MS), now_ms)?;
+    order::resume(&mut state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
     let restoring =
         Restoring::begin(node_options(config, machine), &manifest.id).map_err(|e| e.to_string())?;
     let data_dir = Path::new(&config.node.data_dir);
@@ -181,17 +189,21 @@ pub async fn restore(
             manifest.events()
         ));
     }
-    Ok(Restored { cluster_id, events, is_silent, horizon_ms })
+    Ok(Restored { cluster_id, events, is_silent, horizon: extended })
 }
 
 /// Extends the deduplication horizon by the age of the backup. Returns it if it changed.
-fn extend_dedup_horizon(state: &mut MetaState, manifest: &Manifest, now_ms: i64) -> Option<u64> {
+fn extend_dedup_horizon(
+    state: &mut MetaState,
+    manifest: &Manifest,
+    now_ms: i64,
+) -> Option<Horizon> {
     let settings = state.settings.as_mut()?;
     let oldest_ms = manifest.shards.iter().map(|shard| shard.log_time_ms).min()?;
     let needed_ms = horizon(settings.dedup_horizon_ms, oldest_ms, now_ms);
-    let is_longer = needed_ms > settings.dedup_horizon_ms;
-    settings.dedup_horizon_ms = needed_ms;
-    is_longer.then_some(needed_ms)
+    let before_ms = std::mem::replace(&mut settings.dedup_horizon_ms, needed_ms);
+    let is_enough = now_ms.saturating_sub_unsigned(needed_ms) < oldest_ms;
+    (needed_ms > before_ms).then_some(Horizon { before_ms, after_ms: needed_ms, is_enough })
 }
 
 fn write(

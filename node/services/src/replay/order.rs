@@ -17,8 +17,8 @@ use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
 pub use self::store::{
-    BACK_KEPT_MAX, all, begin, find, is_incomplete, remove, resume, running, running_by_now,
-    update, update_as,
+    BACK_KEPT_MAX, all, begin, ended_lately, find, is_incomplete, remove, resume, running,
+    running_by_now, update, update_as,
 };
 pub(super) use self::store::{catch_up, everywhere, people_left};
 use super::days::LeftOut;

@@ -18,6 +18,8 @@ use crate::replay::uncounted::note_replayed;
 pub const BACK_KEPT_MAX: usize = 50;
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
+/// Assumed maximum difference between the clocks of nodes, in milliseconds.
+const SKEW_MS_MAX: i64 = 60_000;
 
 /// Reads an order and the version of its document. `None` if it is missing, or was written by
 /// another build and cannot be parsed.
@@ -70,15 +72,33 @@ pub(in crate::replay) async fn catch_up(router: &ShardRouter) -> Result<(), Stri
     Ok(())
 }
 
-/// Restarts all orders that were unfinished at `since_ms`, in a restored backup. The shards were
-/// saved before the metadata, so an order may say that a shard is done although its saved state is
-/// older. Shards that really are done know the order's number, and skip it.
+/// Whether an order ended at most [`SKEW_MS_MAX`] before a time, or later.
+fn has_ended_around(order: &Order, time_ms: i64) -> bool {
+    order.failure.is_none() && order.ended_ms >= Some(time_ms.saturating_sub(SKEW_MS_MAX))
+}
+
+/// The numbers of orders that have ended, although [`resume`] could not tell by their time. It must
+/// not repeat them: a shard remembers only its latest orders, and would delete events sent since.
+pub fn ended_lately(state: &MetaState, now_ms: i64) -> Vec<u64> {
+    let ended = everywhere(state).filter(|(_, order)| has_ended_around(order, now_ms));
+    ended.map(|(_, order)| order.number).collect()
+}
+
+/// Restarts all orders that were unfinished when a backup began, in its restored metadata. The
+/// shards were saved before the metadata, so an order may say that a shard is done although its
+/// saved state is older. Shards that really are done know the order's number, and skip it. `ended`
+/// is what [`ended_lately`] returned at that time.
 ///
 /// # Errors
 /// The metadata state refuses the change.
-pub fn resume(state: &mut MetaState, since_ms: i64, at_ms: i64) -> Result<(), String> {
+pub fn resume(
+    state: &mut MetaState,
+    began_ms: i64,
+    ended: &[u64],
+    at_ms: i64,
+) -> Result<(), String> {
     let was_under_way = |order: &Order| {
-        order.is_running() || (order.failure.is_none() && order.ended_ms >= Some(since_ms))
+        order.is_running() || (has_ended_around(order, began_ms) && !ended.contains(&order.number))
     };
     let orders = state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
         let order: Order = serde_json::from_str(&document.newest.body).ok()?;
