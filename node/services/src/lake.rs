@@ -136,6 +136,7 @@ impl History {
         tokio::select! {
             () = self.run_tiering(&router, context) => {}
             () = self.watch_store(&router), if self.store.is_some() => {}
+            () = self.keep_sweeping_cache(&router), if self.store.is_some() => {}
         }
     }
 

@@ -40,6 +40,10 @@ impl<V> SizedLru<V> {
         Some(value)
     }
 
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.entries.iter().map(|(name, _)| name.as_str())
+    }
+
     /// The number of entries, and their size in bytes.
     pub fn usage(&self) -> (u64, u64) {
         (self.entries.len() as u64, self.bytes)

@@ -357,7 +357,13 @@ impl Lake {
         self.kept(file).filter(|kept| *kept == bytes).unwrap_or(bytes)
     }
 
-    fn forget_kept(&self, name: &str) {
+    /// The names of the files in the cache.
+    pub fn cached(&self) -> Vec<String> {
+        self.cache.as_ref().map(|cache| cache.names()).unwrap_or_default()
+    }
+
+    /// Removes a file from the cache.
+    pub fn forget_kept(&self, name: &str) {
         if let Some(cache) = &self.cache {
             cache.forget(name);
         }

@@ -28,7 +28,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 
 use super::Run;
-use crate::documents::replays;
+use crate::documents::replays::Stamp;
 use crate::replay::days::ahead_ms;
 use crate::replay::earlier::{changed_ms, counts_fewer, counts_others};
 use crate::replay::order;
@@ -45,8 +45,8 @@ const RECHECK_MS: i64 = 15_000;
 const CACHED_MAX: usize = 1_000;
 
 /// Tenant, metric, version of the definitions, the number of dimensions that are needed, and the
-/// time of the last deletion or replay, after which the metric and its events may differ.
-type Key = (Tenant, String, u64, usize, Option<i64>);
+/// stamp of the last deletion or replay, after which the metric and its events may differ.
+type Key = (Tenant, String, u64, usize, Stamp);
 
 /// Caches the time since which each metric has counted all events.
 #[derive(Default)]
@@ -118,15 +118,13 @@ impl Run {
             return None;
         }
         let dimensions = dimensions_read(&counted.query.current.shard_query);
-        let orders = agreed.state().documents.of(tenant.as_str(), replays::KIND);
-        let recounted_ms = orders.map(|(_, order)| order.newest.at_ms).max();
         let (key, from_ms) = (
             (
                 tenant.clone(),
                 counted.metric.clone(),
                 definitions.version(),
                 dimensions,
-                recounted_ms,
+                Stamp::of(agreed.state(), tenant),
             ),
             counted.range.from_ms,
         );

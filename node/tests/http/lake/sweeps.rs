@@ -66,7 +66,9 @@ impl Tight {
     }
 
     fn add_orphan(&self, name: &str) -> PathBuf {
-        let orphan = self.folder.join(name);
+        let folder = self.folder.join("default/events/data");
+        std::fs::create_dir_all(&folder).expect("a folder");
+        let orphan = folder.join(name);
         std::fs::write(&orphan, "left by a crash").expect("writes");
         orphan
     }

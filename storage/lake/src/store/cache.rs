@@ -57,6 +57,11 @@ impl DiskCache {
         CacheStats { files, bytes }
     }
 
+    /// The names of the cached files, as in the store.
+    pub fn names(&self) -> Vec<String> {
+        self.files.lock().names().map(|name| name.replace('+', "/")).collect()
+    }
+
     pub fn read(&self, name: &str) -> Option<Bytes> {
         let name = cached_name(name);
         self.files.lock().get(&name)?;

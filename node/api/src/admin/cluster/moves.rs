@@ -152,6 +152,10 @@ pub async fn drain(
     let request: DrainRequest = json_body(body).await?;
     let cluster = cluster_of(&app)?;
     let member = cluster.member_named(&request.node).map_err(|why| refused(&app, why))?;
+    if !request.undo {
+        let checked = app.tables.history().check_outlasts(&app.router, member).await;
+        checked.map_err(|why| refused(&app, AdminError(why)))?;
+    }
     if !request.dry_run {
         cluster
             .set_draining(&caller.author(), member, !request.undo)

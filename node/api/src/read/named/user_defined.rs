@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde_json::Value;
 use tallymesh_cluster::meta::documents::Written;
-use tallymesh_node_services::documents::replays::changed_ms;
+use tallymesh_node_services::documents::replays::Stamp;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::EMPTY_TEXT;
 use utoipa::ToSchema;
@@ -277,11 +277,11 @@ pub async fn answer(
     let statement = statement(name, &header, found.sql, pairs)?;
     let own = NodeSql(app);
     let engine = app.named.engine.get().map_or(&own as &dyn Engine, |engine| &**engine);
-    let gone_ms = changed_ms(app.router.agreed().state(), &caller.tenant);
+    let deletions = Stamp::of(app.router.agreed().state(), &caller.tenant);
     let (answered, left) = app
         .named
         .answers
-        .get(engine, caller, statement, header.ttl.duration(), app.monotonic(), gone_ms)
+        .get(engine, caller, statement, header.ttl.duration(), app.monotonic(), deletions)
         .await?;
     let control = if left.as_secs() == 0 {
         "no-cache".to_owned()

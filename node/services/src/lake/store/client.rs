@@ -57,6 +57,14 @@ impl Store {
         (stats.files, stats.bytes)
     }
 
+    pub fn cached(&self) -> Vec<String> {
+        self.0.cached()
+    }
+
+    pub fn forget_kept(&self, name: &str) {
+        self.0.forget_kept(name);
+    }
+
     pub fn kept(&self, file: &HistoryFile) -> Option<Bytes> {
         self.0.kept(file)
     }

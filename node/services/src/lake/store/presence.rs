@@ -112,6 +112,29 @@ impl History {
         Ok(verdict)
     }
 
+    /// Checks that the directory with the history files does not go away with a member.
+    ///
+    /// # Errors
+    /// It may be on that member's machine only.
+    pub async fn check_outlasts(&self, router: &ShardRouter, member: u64) -> Result<(), String> {
+        let Some(store) = self.store.as_ref().filter(|store| !store.is_bucket()) else {
+            return Ok(());
+        };
+        let is_unshared = if router.cluster().is_some_and(|cluster| cluster.me() == member) {
+            !sample(router).is_empty() && self.users.absent(store, router).await?.is_some()
+        } else {
+            self.presence.search(store, router).await?.is_some()
+        };
+        if is_unshared {
+            return Err(format!(
+                "not all nodes see the history files in {}, and this one may have the only copy: \
+                 first copy them to a place that all nodes share, and set `lake.url` to it",
+                store.place()
+            ));
+        }
+        Ok(())
+    }
+
     /// Whether a file that has just been uploaded is in the right store. A directory may have been
     /// unmounted meanwhile, or mounted again.
     pub(in crate::lake) async fn has_arrived(

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -19,6 +20,9 @@ use crate::lake::{History, led, look};
 const SWEPT_FILES_MAX: usize = 4_096;
 /// Maximum number of requests to delete a file that run at once.
 const DELETIONS_MAX: usize = 16;
+/// Time in which the replicas on a node that has started are expected to be open.
+const CACHE_SWEEP_AFTER: Duration = Duration::from_secs(30);
+const CACHE_SWEEP_EVERY: Duration = Duration::from_secs(3_600);
 
 /// What a node remembers from one sweep to the next.
 #[derive(Default)]
@@ -62,6 +66,13 @@ impl Named {
     fn has(&self, name: &str) -> bool {
         self.0.contains(&text_hash(name.as_bytes()))
     }
+}
+
+/// Whether a file is in a folder that shards write to. People put their own files beside those.
+fn is_in_table(name: &str) -> bool {
+    let mut folders = name.split('/').skip(1);
+    let is_table = |table: &str| table == "events" || table.starts_with("rollups_");
+    folders.next().is_some_and(is_table) && folders.next() == Some("data")
 }
 
 impl History {
@@ -113,6 +124,43 @@ impl History {
             self.find_orphans(store, router, &led, now_ms).await?;
         }
         Ok(0)
+    }
+
+    /// Removes files from this node's cache that the sweeps of other nodes have deleted from the
+    /// store. They may hold events of people who were forgotten. Never returns.
+    pub(in crate::lake) async fn keep_sweeping_cache(&self, router: &ShardRouter) {
+        loop {
+            tokio::time::sleep(CACHE_SWEEP_AFTER).await;
+            if let Err(error) = self.sweep_cache(router).await {
+                tracing::debug!(error, "cannot find out which cached files have been deleted");
+            }
+            tokio::time::sleep(CACHE_SWEEP_EVERY).await;
+        }
+    }
+
+    async fn sweep_cache(&self, router: &ShardRouter) -> Result<(), String> {
+        let Some(store) = &self.store else { return Ok(()) };
+        let mut unused = store.cached();
+        // A file that a shard refers to stays even if the store has lost it: it can be put back.
+        for status in router.status() {
+            if status.stopped.is_some() {
+                return Err(format!("shard {} has stopped", status.shard));
+            }
+            if let Some(named) = router.local().glance(ShardId(status.shard), Named::of) {
+                unused.retain(|name| !named.has(name));
+            }
+        }
+        if unused.is_empty() || !self.sees_store(router).await? {
+            return Ok(());
+        }
+        for name in unused {
+            if !store.has(&name).await? {
+                self.open.forget(&name);
+                self.open_events.forget(&name);
+                store.forget_kept(&name);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the number of files that were deleted, or the reason if none was.
@@ -167,7 +215,7 @@ impl History {
             return Ok(());
         }
         let is_orphan = |shard: ShardId, name: &str| {
-            seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
+            is_in_table(name) && seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
         };
         let mut found = store.list_where(&is_orphan, ORPHANS_MAX).await?;
         let mut outcome = Ok(());

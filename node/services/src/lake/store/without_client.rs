@@ -37,6 +37,14 @@ impl Store {
         match *self {}
     }
 
+    pub fn cached(&self) -> Vec<String> {
+        match *self {}
+    }
+
+    pub fn forget_kept(&self, _: &str) {
+        match *self {}
+    }
+
     pub fn kept(&self, _: &HistoryFile) -> Option<Bytes> {
         match *self {}
     }

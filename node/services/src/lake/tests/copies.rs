@@ -92,11 +92,11 @@ impl Site {
 
     /// Whether a file that the shard does not know is deleted within a day.
     async fn sweeps(&self, history: &History) -> bool {
-        self.write("0-newer.parquet", "");
+        self.write("default/events/data/0-newer.parquet", "");
         for now_ms in [0, DAY_MS] {
             history.sweep(&self.node.router, SHARD, now_ms).await.expect("answers");
         }
-        !self.path("0-newer.parquet").exists()
+        !self.path("default/events/data/0-newer.parquet").exists()
     }
 }
 

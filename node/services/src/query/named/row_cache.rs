@@ -14,6 +14,7 @@ use tallymesh_protocol::error::Problem;
 pub use tallymesh_protocol::sql::Format;
 use tallymesh_protocol::tenant::Tenant;
 
+use crate::documents::replays::Stamp;
 use crate::request::caller::Caller;
 
 /// Maximum size of the cache, in bytes.
@@ -57,9 +58,8 @@ struct Key {
     sql: Arc<str>,
     /// Format and parameters, as JSON.
     values: String,
-    /// Time of the last deletion of events or people. It is part of the key, so that deleted data
-    /// is not returned from the cache.
-    deleted_ms: Option<i64>,
+    /// Part of the key, so that deleted events and people are not returned from the cache.
+    deletions: Stamp,
 }
 
 #[derive(Clone)]
@@ -108,7 +108,7 @@ impl RowCache {
         statement: Statement,
         ttl: Duration,
         now: Duration,
-        deleted_ms: Option<i64>,
+        deletions: Stamp,
     ) -> Result<(EncodedRows, Duration), Problem> {
         if ttl.is_zero() {
             return Ok((engine.answer(caller, statement).await?, Duration::ZERO));
@@ -116,7 +116,7 @@ impl RowCache {
         let values =
             serde_json::to_string(&(statement.format, &statement.parameters)).unwrap_or_default();
         let key =
-            Key { tenant: caller.tenant.clone(), sql: statement.sql.clone(), values, deleted_ms };
+            Key { tenant: caller.tenant.clone(), sql: statement.sql.clone(), values, deletions };
         let evaluate = async {
             let answered = engine.answer(caller, statement).await?;
             Ok::<_, Problem>(CachedRows { answered, requested_at: now, ttl })

@@ -129,6 +129,12 @@ async fn whoever_was_forgotten_is_in_no_answer_that_was_kept() {
     assert!(answer(node.request(Method::DELETE, "/v1/users/ada")).await.is_ok());
     assert!(node.get("/v1/named/daily").await.is_ok());
     assert!(engine.0.load(Ordering::Relaxed) > 1, "it is asked anew");
+
+    let done = node.take_back("/v1/events/forget", json!({"users": ["ada"]})).await;
+    let request =
+        format!("/v1/replays/{}", done["name"].as_str().expect("a name").replace(' ', "%20"));
+    assert!(answer(node.request(Method::DELETE, &request)).await.is_ok());
+    assert_ne!(node.get("/v1/named/daily").await.body["took_ms"], 1, "nor without its request");
 }
 
 #[tokio::test(flavor = "multi_thread")]
