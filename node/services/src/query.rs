@@ -113,6 +113,10 @@ impl QueryService {
         self.shared.timeout
     }
 
+    pub(crate) fn router(&self) -> &ShardRouter {
+        &self.shared.router
+    }
+
     /// The agreed settings and metric definitions of the cluster.
     pub fn agreed(&self) -> Arc<Agreed> {
         self.shared.router.agreed()

@@ -436,6 +436,18 @@ fn the_first_hour_is_not_low_because_data_begins_in_it() {
 }
 
 #[test]
+fn a_new_rule_does_not_miss_events_in_the_minutes_that_were_open_before_it_existed() {
+    let rule = rule(json!({"when": "absent"}));
+    let terms = rule.terms().expect("good terms");
+    let mut watch = Watch::resume(&terms, Standing::new("t/r")).from_first_event();
+    watch.pass(&batch(0, &[0.0; 3]), 0, |_, _, _| {});
+    let first = watch.finish(&rule, &Standing::new("t/r"), 5 * MINUTE_MS + 1);
+    let (decided_ms, mut watch) = (first.judged_ms, Watch::resume(&terms, first));
+    watch.pass(&batch(3 * MINUTE_MS, &[0.0, 0.0, 1.0]), decided_ms, |_, _, _| {});
+    assert_eq!((watch.standing.open, watch.standing.past), (None, Vec::new()));
+}
+
+#[test]
 fn messages_say_what_is_wrong() {
     let said = |more: Value, affected: Affected| terms(more).says(&affected);
     let affected = |value: f64, expected: Option<f64>| Affected {

@@ -7,7 +7,7 @@ use super::condition::{Finding, Seen, Verdict};
 use super::group_state::{GroupState, Transition};
 use super::standing::Standing;
 use super::{Group, Rule, Terms, UncountedLook};
-use crate::time::MINUTE_MS;
+use crate::time::{Grain, MINUTE_MS};
 
 /// The data of one group: for each minute, the result for each time range that the rule reads.
 #[derive(Clone, Debug, PartialEq)]
@@ -84,7 +84,12 @@ impl<'a> Watch<'a> {
     /// Once that is an incident, it lasts while each minute lacks events: a verdict now and then
     /// would otherwise notify people again and again.
     pub fn finish(self, rule: &Rule, before: &Standing, at_ms: i64) -> Standing {
-        let Self { mut standing, waits_for, lacks, .. } = self;
+        let Self { terms, mut standing, waits_for, lacks, awaits_first, .. } = self;
+        if awaits_first && terms.is_about_less() {
+            // The first event may be in a minute that is still open. Later rounds do not wait for
+            // it, and would miss events in the minutes before.
+            standing.judged_ms = standing.judged_ms.max(Grain::Minute.floor(at_ms));
+        }
         let Some(lacks) = lacks else { return standing };
         let has_waited = before.unjudged.as_ref().is_some_and(|unjudged| unjudged.is_uncounted);
         let goes_on = (has_waited || waits_for.is_some()) && standing.resumes_unknown(rule, before);

@@ -397,6 +397,9 @@ async fn judge_range(
                 let found = read(&run, &terms, minutes, now_ms).await?;
                 watch.pass(&found.batch, since_ms, |_, _, _| {});
                 if end_ms >= to_ms {
+                    if let Some(problem) = found.expired {
+                        return Err(problem);
+                    }
                     if watch.is_young && watch.waits_for.is_none() {
                         watch.standing.unjudged =
                             Some(insufficient_history(&run, &terms, young, to_ms, now_ms).await?);

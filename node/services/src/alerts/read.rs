@@ -8,18 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use tallymesh_actors::Agreed;
 use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::alert::{Batch, Group, Look, Part, Seen, Series, Terms, UncountedLook};
+use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::merge::{Merged, value_of};
 use tallymesh_protocol::query::plan::nearest_kept;
-use tallymesh_protocol::query::request::{Aggregate, MetricQuery, TimeRange};
+use tallymesh_protocol::query::request::{
+    Aggregate, MetricQuery, MetricSelector, Partial, ScanPlan, Slice, TimeRange,
+};
 use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_protocol::time::MINUTE_MS;
+use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_protocol::weight::events_of;
 
-use crate::limits::{ALERT_GROUPS_MAX, ALERT_MERGES_MAX, ALERT_UNUSUAL_GROUPS_MAX};
+use crate::limits::{ALERT_GROUPS_MAX, ALERT_MERGES_MAX, ALERT_TIMEOUT, ALERT_UNUSUAL_GROUPS_MAX};
 use crate::query::Run;
 use crate::query::promql::{Instants, promql_at};
+use crate::replay::days::shard_query;
 
 /// How many merges to do before yielding. Merging sets of many users takes microseconds each.
 const MERGES_PER_YIELD: usize = 1_000;
@@ -67,8 +71,11 @@ pub struct Found {
     pub batch: Batch,
     /// Set if no such event was ever seen. The problem lists the most similar names.
     pub unknown: Option<Problem>,
-    /// A warning, if a metric was read for a time before its definition.
+    /// A warning, if a metric was read for a time before its definition, or has events whose
+    /// dimensions it could not keep.
     pub uncounted: Option<String>,
+    /// Set if the events that the last minute needs have expired.
+    pub expired: Option<Problem>,
 }
 
 /// The cells of a group by bucket, with cumulative counts.
@@ -136,7 +143,7 @@ pub async fn read(
         queries.iter().map(move |query| (query.metric.as_str(), at, *look))
     });
     let batch = minutes.batch(series, uncounted(run, &before, reads));
-    Ok(Found { batch, unknown: reader.unknown, uncounted: reader.uncounted })
+    Ok(Found { batch, unknown: reader.unknown, uncounted: reader.uncounted, expired: None })
 }
 
 /// Finds the minutes for which time ranges (metric, position, range) read uncounted time. The states
@@ -226,7 +233,7 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     let batch = minutes.batch(series, uncounted(run, &before, reads));
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
-    Ok(Found { batch, unknown, uncounted: None })
+    Ok(Found { batch, unknown, uncounted: None, expired: None })
 }
 
 struct Reader<'a> {
@@ -248,6 +255,29 @@ impl Reader<'_> {
     fn window(&self, look: &Look, minute: usize) -> TimeRange {
         let end_ms = self.minutes.end_ms(minute);
         nearest_kept(self.terms.window(look, end_ms), self.kept, self.now_ms)
+    }
+
+    /// Fails if the shards have counted a metric that is no longer defined. Its events may still
+    /// arrive, so its value is unknown, not zero.
+    async fn check_not_removed(&self, metric: &str) -> Result<(), Problem> {
+        let from_ms = Grain::Minute.floor(self.now_ms);
+        let slice = Slice { from_ms, to_ms: from_ms + MINUTE_MS, grain: Grain::Minute, bucket: 0 };
+        let query = shard_query(
+            &self.run.caller().tenant,
+            MetricSelector::Defined(metric.to_owned()),
+            Vec::new(),
+            ScanPlan { slices: vec![slice], buckets: 1 },
+        );
+        let router = self.run.service().router();
+        for (_, answer) in router.query(query.into(), ALERT_TIMEOUT, Partial::Fail).await.answers {
+            if answer?.metric_known {
+                let detail = format!(
+                    "the metric `{metric}` was removed: define it again, or change the rule"
+                );
+                return Err(Problem::new(ErrorCode::UnknownMetric, detail).field("metric"));
+            }
+        }
+        Ok(())
     }
 
     /// Runs a query for the time ranges of one part of the rule. The time ranges of other parts get
@@ -276,6 +306,7 @@ impl Reader<'_> {
                 // If no shard has ever seen such an event, the empty result still counts as
                 // complete.
                 Err(problem) if problem.code == ErrorCode::UnknownMetric => {
+                    self.check_not_removed(&query.metric).await?;
                     self.unknown = self.unknown.take().or(Some(problem));
                     return Ok(Groups::new());
                 }
@@ -288,6 +319,15 @@ impl Reader<'_> {
             ));
         }
         self.uncounted = self.uncounted.take().or_else(|| self.run.uncounted_warning(&prepared));
+        if gathered.merged().other_share() > 0.0 {
+            self.uncounted.get_or_insert_with(|| {
+                format!(
+                    "some events of `{}` were beyond its budget and count as `{OTHER}`, so the \
+                     rule misses them in its filters and groups: raise the budget",
+                    query.metric
+                )
+            });
+        }
         let starts = &prepared.current.plan.starts;
         let (mut seen, mut merges) = (Groups::new(), 0);
         for (group, cells) in by_group(gathered.merged(), &terms.group_by) {
@@ -307,7 +347,8 @@ impl Reader<'_> {
                     self.looks[look].from_ms - self.looks[look].to_ms,
                 );
                 let at = minute * self.looks.len() + look;
-                if terms.finds_its_limit() && (length_ms - asked_ms).abs() * 10 > asked_ms {
+                let is_distorted = (length_ms - asked_ms).abs() * 10 > asked_ms;
+                if terms.finds_its_limit() && is_distorted {
                     // The minute windows have expired, so the value is unknown, not zero.
                     of_group[at] = Seen::default();
                     continue;
@@ -316,6 +357,11 @@ impl Reader<'_> {
                 let run = cells.run(bucket(window.from_ms), bucket(window.to_ms));
                 let merges_left = self.merges_left;
                 of_group[at] = cells.seen(aggregate, run, &mut self.merges_left)?;
+                if terms.history_ms() > 0 && is_distorted {
+                    // It cannot be compared with other ranges, but still shows that there were
+                    // events.
+                    of_group[at].value = None;
+                }
                 merges += merges_left - self.merges_left;
                 if merges >= MERGES_PER_YIELD {
                     merges = 0;

@@ -97,7 +97,8 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
                 };
                 let found = read(&run, &terms, minutes, now_ms).await?;
                 unknown = found.unknown;
-                uncounted = found.uncounted.or(uncounted);
+                let expired = found.expired.filter(|_| end_ms == to_ms).map(|why| why.detail);
+                uncounted = found.uncounted.or(expired).or(uncounted);
                 watch.pass(&found.batch, from_ms, |standing, minute_ms, found| {
                     messages += standing.tell(&rule, minute_ms, |_| false).len() as u32;
                     incidents.extend(standing.past.drain(..).rev());

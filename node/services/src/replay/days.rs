@@ -60,7 +60,7 @@ fn slices(days: Days) -> ScanPlan {
     ScanPlan { buckets: slices.len() as u32, slices }
 }
 
-pub(super) fn shard_query(
+pub(crate) fn shard_query(
     tenant: &Tenant,
     metric: MetricSelector,
     filters: Vec<DimensionFilter>,

@@ -188,3 +188,32 @@ async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
         save(&node, "slip", json!({"query": {"funnel": "begun,dne"}, "when": "< 50%"})).await;
     assert!(slip["warnings"].to_string().contains("did you mean `done`"), "{slip}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rule_whose_metric_is_removed_is_unknown_and_not_resolved() {
+    let node = node().await;
+    let sales = json!({"name": "sales", "event": ["buy"]});
+    assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
+    until_surveyed(&node).await;
+    send(&node, "buy", 0..30, 1).await;
+    save(&node, "many", json!({"query": {"metric": "sales", "over": "1h"}, "when": "> 100"})).await;
+    until(&node, "many", "ok").await;
+    let removing = node.request(reqwest::Method::DELETE, "/v1/definitions/sales");
+    assert!(crate::http::harness::answer(removing).await.is_ok());
+    let alert = until(&node, "many", "unknown").await;
+    assert!(alert["troubles"].to_string().contains("was removed"), "{alert}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn steady_events_do_not_rise_where_last_week_has_lost_its_minutes() {
+    let node = node().await;
+    node.set(json!({"retention.minute": "171h"})).await;
+    for hour in (0..8).chain(168..178) {
+        send(&node, "a", hour * 60..(hour + 1) * 60, 60).await;
+    }
+    for when in ["rose > 20% hour", "dropped > 20% hour"] {
+        let rule = json!({"query": {"metric": "a"}, "when": when});
+        let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "5h"})).await;
+        assert_eq!(tried.body["incidents"], json!([]), "{when}: {tried:?}");
+    }
+}

@@ -36,6 +36,7 @@ pub(super) async fn read(
         batch: minutes.batch(series, Vec::new()),
         unknown,
         uncounted: None,
+        expired: None,
     };
     let answer = match run.follow_steps(followed.query(all)?, now_ms).await {
         Ok(answer) => answer,
@@ -74,8 +75,13 @@ pub(super) async fn read(
             [one(to.came - from.came), one(to.began - from.began)]
         }
     };
-    Ok(empty(
-        vec![Series { group: Group::new(), seen: (0..minutes.count).flat_map(seen).collect() }],
-        None,
-    ))
+    let expired = seen(minutes.count.saturating_sub(1))[0].value.is_none().then(|| {
+        let detail = format!(
+            "the events of its steps are kept only since {kept_since}: choose a shorter `window` \
+             or `over`, or keep them longer"
+        );
+        Problem::new(ErrorCode::GrainUnavailable, detail)
+    });
+    let series = Series { group: Group::new(), seen: (0..minutes.count).flat_map(seen).collect() };
+    Ok(Found { expired, ..empty(vec![series], None) })
 }
