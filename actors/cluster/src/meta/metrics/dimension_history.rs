@@ -23,8 +23,8 @@ pub struct DimensionHistory(BTreeMap<Tenant, BTreeMap<String, Vec<String>>>);
 /// A definition that is incompatible with what was counted under its name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "metric `{name}`: it has counted by {}, and existing dimensions keep their position. Keep \
-     these in place and append new ones, or choose another name",
+    "metric `{name}`: it has counted by {}, and existing dimensions keep their position and \
+     spelling. Keep these in place and append new ones, or choose another name",
     listed(.counted_by)
 )]
 pub struct IncompatibleDefinition {
@@ -101,9 +101,11 @@ impl MetaState {
         let unfit = |new: &MetricDefinition| {
             let present = present.get(&new.name).map(|known| &known.definition.dimensions);
             let before = self.counted.0.get(tenant).and_then(|names| names.get(&new.name));
-            let counted_by =
-                present.into_iter().chain(before).find(|known| !fit(known, &new.dimensions))?;
-            Some(IncompatibleDefinition { name: new.name.clone(), counted_by: counted_by.clone() })
+            let mut counted_by = present.cloned().unwrap_or_default();
+            counted_by.extend(before.into_iter().flatten().skip(counted_by.len()).cloned());
+            // Files and ClickHouse have the names as they were written.
+            let is_same = counted_by.iter().zip(&new.dimensions).all(|(old, new)| old == new);
+            (!is_same).then(|| IncompatibleDefinition { name: new.name.clone(), counted_by })
         };
         definitions.iter().filter_map(unfit).collect()
     }
@@ -155,11 +157,10 @@ mod tests {
         for state in
             [after(&[&ab]), after(&[&ab, &[]]), after(&[&ab, &[metric("m", &["a"])], &[], &[]])]
         {
-            for same in [&[][..], &["a"], &["properties.a", "country_code"], &["a", "country", "c"]]
-            {
+            for same in [&[][..], &["a"], &["a", "country", "c"]] {
                 assert!(fits(&state, same), "{same:?}");
             }
-            for other in [&["country", "a"][..], &["a", "c"], &["country"]] {
+            for other in [&["country", "a"][..], &["a", "c"], &["country"], &["properties.a"]] {
                 assert!(!fits(&state, other), "{other:?}");
             }
             assert!(
