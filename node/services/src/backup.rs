@@ -308,21 +308,28 @@ impl Backups {
         }
     }
 
-    /// Refuses a place with a backup that this cluster has not made, and that has more events. Then
-    /// its data directories are older copies, whose backups would displace those of the original.
-    async fn check_lineage(&self, vault: &Vault<'_>, taken: &[Taken]) -> Result<(), String> {
-        let Some(newest) = vault.backups().await?.pop() else { return Ok(()) };
+    /// Returns the id of the newest backup in a place, if it is newer than any that this cluster has
+    /// made. A copy of its data directories may then be writing there, too.
+    ///
+    /// # Errors
+    /// The place cannot be read, or that backup is ahead of this cluster, and must stay the newest.
+    async fn foreign(&self, vault: &Vault<'_>, taken: &[Taken]) -> Result<Option<String>, String> {
+        let Some(newest) = vault.backups().await?.pop() else { return Ok(None) };
         // A backup that cannot be read must not prevent new ones.
-        let Ok(theirs) = vault.read(&newest).await else { return Ok(()) };
-        let is_known = self.record().last.is_some_and(|last| last.made_ms >= theirs.made_ms);
-        let mut shards = theirs.shards.iter().zip(taken);
-        if is_known || shards.all(|(theirs, (_, ours))| theirs.events <= ours.events) {
-            return Ok(());
+        let Ok(theirs) = vault.read(&newest).await else { return Ok(None) };
+        if self.record().last.is_some_and(|last| last.made_ms >= theirs.made_ms) {
+            return Ok(None);
         }
-        Err(format!(
-            "the backup {newest} there has events that this cluster lacks, so this one is a clone or \
-             was rolled back: restore that backup, or write backups to another place"
-        ))
+        let both =
+            || theirs.shards.iter().zip(taken).map(|(theirs, ours)| (theirs.events, ours.1.events));
+        if both().all(|(theirs, ours)| theirs >= ours) && both().any(|(theirs, ours)| theirs > ours)
+        {
+            return Err(format!(
+                "the backup {newest} there has events that this cluster lacks, so this one is a \
+                 clone or was rolled back: restore that backup, or write backups to another place"
+            ));
+        }
+        Ok(Some(newest))
     }
 
     /// Makes a backup. Returns it, the number of old backups that were removed, and any problem
@@ -367,7 +374,7 @@ impl Backups {
         // its cluster does not know refuses events. But it must not be much newer, or it would
         // tell of replays that the shards have not seen.
         let state = self.router.agreed().state().clone();
-        self.check_lineage(&vault, &taken).await?;
+        let foreign = self.foreign(&vault, &taken).await?;
         let writer = BackupWriter::new(&self.router, &self.history, &vault, progress).await?;
         let writer = writer.allowing_missing(order.allow_missing);
         progress.total.store(writer.sizes(&taken).0.max(1), Ordering::Relaxed);
@@ -396,9 +403,20 @@ impl Backups {
             ended_orders,
         };
         vault.write(&manifest).await?;
-        let (removed, warning) = match order.keep {
-            0 => (0, None),
-            keep => match vault.prune(keep as usize, &manifest.id).await {
+        let (removed, warning) = match (order.keep, foreign) {
+            (0, _) => (0, None),
+            (_, Some(id)) => {
+                let warning = format!(
+                    "old backups were not deleted, because this cluster does not know of {id}: if a \
+                     clone made it, give that another place"
+                );
+                tracing::warn!(
+                    warning,
+                    "another cluster may be writing backups under this one's id"
+                );
+                (0, Some(warning))
+            }
+            (keep, None) => match vault.prune(keep as usize, &manifest.id).await {
                 Ok(removed) => (removed, None),
                 Err(why) => (0, Some(format!("old backups could not be deleted: {why}"))),
             },
