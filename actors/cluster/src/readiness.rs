@@ -44,7 +44,8 @@ impl Cluster {
         self.inner.clocks.is_known() || self.state().present().count() < 2
     }
 
-    /// Whether this node hears a majority, and none of them has newer settings than `state`.
+    /// Whether this node has had time to hear from the others since its start, and none of them has
+    /// reported newer settings than those of `state`.
     pub fn has_current_settings(&self, state: &MetaState) -> bool {
         self.has_cluster_time() && !self.inner.leaders.has_newer_settings(state, self.now())
     }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -212,11 +213,37 @@ impl ShardRouter {
     }
 
     async fn backfill(&self, shard: ShardId, known: &mut FileNumbers) -> Result<(), String> {
+        let (mut message, mut lacks_tenant) = self.backfill_message(shard, known).await?;
+        if lacks_tenant {
+            // Its events would never get rows, although this node may only have missed its creation.
+            self.catch_up().await?;
+            (message, lacks_tenant) = self.backfill_message(shard, known).await?;
+        }
+        // Only a recovery, which begins a new epoch, can lose a tenant.
+        if lacks_tenant && self.agreed().state().epoch == 0 {
+            return Err("this node does not know all tenants yet".to_owned());
+        }
+        self.send_messages(vec![(shard, message)]).await
+    }
+
+    /// Returns the next rows that a shard lacks, and whether events of an unknown tenant were left
+    /// out.
+    async fn backfill_message(
+        &self,
+        shard: ShardId,
+        known: &mut FileNumbers,
+    ) -> Result<(Vec<u8>, bool), String> {
         let (agreed, until) = (self.agreed(), Instant::now() + READ_TIME_MAX);
-        let identities = move |tenant: &str| agreed.identities(&Tenant::new(tenant));
+        let lacks_tenant = Arc::new(AtomicBool::new(false));
+        let lacks = lacks_tenant.clone();
+        let identities = move |tenant: &str| {
+            let keys = agreed.identities(&Tenant::new(tenant));
+            lacks.fetch_or(keys.is_none(), Ordering::Relaxed);
+            keys
+        };
         let message = self.local().backfill_message(self, shard, known, identities, until).await;
         let message = message.map_err(|problem| problem.detail)?.ok_or("a replay is running")?;
-        self.send_messages(vec![(shard, message)]).await
+        Ok((message, lacks_tenant.load(Ordering::Relaxed)))
     }
 
     async fn tell(&self, shard: ShardId, generation: u64, message: Message) -> Result<(), String> {

@@ -166,9 +166,13 @@ impl ShardRouter {
     /// All event names that a tenant has ever sent, for the catalogue and `did_you_mean`. Defined
     /// metrics are not included. Shards that cannot be reached are left out.
     pub async fn event_names(&self, tenant: &Tenant) -> Vec<String> {
+        self.list_event_names(tenant).await.items
+    }
+
+    async fn list_event_names(&self, tenant: &Tenant) -> Listed<String> {
         let local = self.local();
         let Some(cluster) = self.cluster() else {
-            return local.event_names(tenant, &local.shards_here()).await;
+            return Listed::whole(local.event_names(tenant, &local.shards_here()).await);
         };
         let (here, mut there) = self.by_replica(cluster);
         // A replica that is still being copied to this node may lack some names, so the leader is
@@ -179,9 +183,10 @@ impl ShardRouter {
             }
         }
         let ask = |shards| Ask::EventNames { tenant: tenant.clone(), shards };
-        let mut names = gather(cluster, local.event_names(tenant, &here), there, ask).await;
-        names.sort_unstable();
-        names.dedup();
+        let own = local.event_names(tenant, &here);
+        let mut names = gather(cluster, self.shards(), (&here, own), there, ask).await;
+        names.items.sort_unstable();
+        names.items.dedup();
         names
     }
 
@@ -207,17 +212,39 @@ fn other_replica(cluster: &Cluster, shard: ShardId) -> Option<u64> {
     }
 }
 
+/// What the shards have listed.
+struct Listed<T> {
+    items: Vec<T>,
+    /// A shard for which no node has answered.
+    missing: Option<u16>,
+}
+
+impl<T> Listed<T> {
+    fn whole(items: Vec<T>) -> Self {
+        Self { items, missing: None }
+    }
+}
+
 /// Joins the list of this node with those that other nodes have for their shards. Each node is
 /// asked once; one that does not answer is left out.
 async fn gather<T: DeserializeOwned>(
     cluster: &Cluster,
-    here: impl Future<Output = Vec<T>>,
+    shards: u16,
+    (here, own): (&[u16], impl Future<Output = Vec<T>>),
     there: BTreeMap<u64, Vec<u16>>,
     ask: impl Fn(Vec<u16>) -> Ask,
-) -> Vec<T> {
-    let asked: Vec<_> =
-        there.into_iter().map(|(member, shards)| cluster.ask_for(member, ask(shards))).collect();
-    let (mut all, theirs): (_, Vec<Option<Vec<T>>>) = tokio::join!(here, join_all(asked));
-    all.extend(theirs.into_iter().flatten().flatten());
-    all
+) -> Listed<T> {
+    let asked: Vec<_> = there
+        .iter()
+        .map(|(member, shards)| cluster.ask_for(*member, ask(shards.clone())))
+        .collect();
+    let (mut items, theirs): (_, Vec<Option<Vec<T>>>) = tokio::join!(own, join_all(asked));
+    let mut answered = here.to_vec();
+    for (shards, listed) in there.into_values().zip(theirs) {
+        if let Some(listed) = listed {
+            answered.extend(shards);
+            items.extend(listed);
+        }
+    }
+    Listed { items, missing: (0..shards).find(|shard| !answered.contains(shard)) }
 }

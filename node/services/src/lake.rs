@@ -318,7 +318,15 @@ fn is_led(shard: &ShardStatus) -> bool {
 
 /// Adds the names of dimensions that a shard does not know: those of other tenants, and those that
 /// were removed. A metric that is defined again finds its old windows by these names.
-fn name_dimensions(router: &ShardRouter, dimensions: &mut DimensionNames) {
+///
+/// # Errors
+/// This node does not know all of the shard's metrics yet.
+async fn name_dimensions(
+    router: &ShardRouter,
+    shard: ShardId,
+    dimensions: &mut DimensionNames,
+) -> Result<(), String> {
+    router.know_definitions_of(shard).await?;
     let agreed = router.agreed();
     for (tenant, record) in &agreed.state().tenants {
         for definition in &record.definitions {
@@ -328,6 +336,7 @@ fn name_dimensions(router: &ShardRouter, dimensions: &mut DimensionNames) {
     for (tenant, metric, names) in agreed.state().former_dimensions() {
         dimensions.add(tenant.as_str(), metric, names);
     }
+    Ok(())
 }
 
 async fn look<T: Send + 'static>(

@@ -114,6 +114,12 @@ impl ShardState {
         self.windows.file_to_trim(can_read).map(|(kept, from_ms)| (kept.clone(), from_ms))
     }
 
+    /// Event time before which windows of any metric may have expired or been evicted, UTC
+    /// milliseconds.
+    pub fn kept_from_ms(&self, grain: Grain) -> Option<i64> {
+        self.windows.expired_before_ms(grain).max(self.whole_since.of(grain))
+    }
+
     /// Returns which windows were deleted because of per-metric retention settings.
     pub fn own_gone(&self) -> &Arc<OwnGone> {
         self.windows.own_gone()

@@ -107,8 +107,7 @@ impl ShardState {
     /// one. The node that planned the query may not have known the current settings.
     fn is_cut(&self, plan: &ScanPlan) -> bool {
         let dropped_before_ms = Grain::ALL.map(|grain| {
-            let kept_from_ms =
-                self.windows.expired_before_ms(grain).max(self.whole_since.of(grain));
+            let kept_from_ms = self.kept_from_ms(grain);
             kept_from_ms.map_or(i64::MIN, |kept_from_ms| dropped_before_ms(grain, kept_from_ms))
         });
         let is_dropped = |slice: &Slice| slice.from_ms < dropped_before_ms[slice.grain as usize];

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_cluster::meta::audit::Author;
+use tallymesh_cluster::meta::documents::DocumentChange;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
 use crate::router::ShardRouter;
@@ -69,6 +71,39 @@ impl ShardRouter {
             }
         }
         Ok(())
+    }
+
+    /// Waits until this node has seen every change that the metadata group has committed.
+    ///
+    /// # Errors
+    /// As [`Self::decide`].
+    pub async fn catch_up(&self) -> Result<(), String> {
+        // This changes nothing: it deletes a document that cannot exist.
+        let nothing = DocumentChange {
+            tenant: Tenant::default(),
+            kind: "replays".to_owned(),
+            name: String::new(),
+            from: 0,
+            body: None,
+            by: None,
+            at_ms: self.clock().wall_ms(),
+        };
+        self.decide(MetaCommand::Document(nothing)).await
+    }
+
+    /// Waits briefly until this node knows all definitions by which its replica of a shard has
+    /// counted. Only the definitions have the names of the dimensions in its keys.
+    ///
+    /// # Errors
+    /// The node's metadata is still behind. The error is text for operators.
+    pub async fn know_definitions_of(&self, shard: ShardId) -> Result<(), String> {
+        let version = self.local().glance(shard, |state| state.settings().definitions_version);
+        let is_known = |state: &MetaState| Some(state.definitions_version()) >= version;
+        self.has_heard(is_known).await;
+        if is_known(self.agreed().state()) {
+            return Ok(());
+        }
+        Err(format!("this node does not know the latest metrics of shard {shard} yet"))
     }
 
     /// Waits until this node has definitions newer than `version`, and returns them. Returns `None`

@@ -9,26 +9,33 @@ use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::local::read::cardinality::MetricUse;
 
-use super::gather;
+use super::{Listed, gather};
 use crate::router::ShardRouter;
 
 impl ShardRouter {
     /// All metrics of a tenant that have keys, by kind and name.
     pub async fn metric_uses(&self, tenant: &Tenant) -> Vec<MetricUse> {
+        self.list_metric_uses(tenant).await.items
+    }
+
+    async fn list_metric_uses(&self, tenant: &Tenant) -> Listed<MetricUse> {
         let (local, hot) = (self.local(), self.hot_events());
         let Some(cluster) = self.cluster() else {
-            return local.metric_uses(tenant, &local.shards_here(), hot).await;
+            return Listed::whole(local.metric_uses(tenant, &local.shards_here(), hot).await);
         };
         let (here, there) = self.by_replica(cluster);
         let ask = |shards| Ask::MetricUses { tenant: tenant.clone(), shards };
-        sum_by_metric(gather(cluster, local.metric_uses(tenant, &here, hot), there, ask).await)
+        let own = local.metric_uses(tenant, &here, hot);
+        let listed = gather(cluster, self.shards(), (&here, own), there, ask).await;
+        Listed { items: sum_by_metric(listed.items), ..listed }
     }
 
     /// Checks that everything a tenant has counted can still be queried with these definitions. A
     /// definition can be changed freely until it has counted something.
     ///
     /// # Errors
-    /// Explains which data could no longer be queried and what to do about it, as text for users.
+    /// Explains which data could no longer be queried and what to do about it, or which shard
+    /// cannot tell, as text for users.
     pub async fn can_define(
         &self,
         tenant: &Tenant,
@@ -41,7 +48,8 @@ impl ShardRouter {
             .filter(|name| present.get(name).is_none())
             .collect();
         // A defined metric hides an event of the same name.
-        let events = if new.is_empty() { Vec::new() } else { self.event_names(tenant).await };
+        let events =
+            if new.is_empty() { Vec::new() } else { all_of(self.list_event_names(tenant).await)? };
         if let Some(name) = new.into_iter().find(|name| events.iter().any(|event| event == name)) {
             return Err(format!(
                 "metric `{name}`: events of that name have been counted, and the metric would \
@@ -52,7 +60,7 @@ impl ShardRouter {
         if unfit.is_empty() {
             return Ok(());
         }
-        let uses = self.metric_uses(tenant).await;
+        let uses = all_of(self.list_metric_uses(tenant).await)?;
         let has_counted = |unfit: &&IncompatibleDefinition| {
             uses.iter()
                 .any(|metric| metric.kind == MetricKind::Defined && metric.metric == unfit.name)
@@ -94,6 +102,16 @@ impl ShardRouter {
         };
         definitions.iter().filter_map(warning).collect()
     }
+}
+
+/// The items, if every shard has listed its own.
+fn all_of<T>(listed: Listed<T>) -> Result<Vec<T>, String> {
+    listed.missing.map_or(Ok(listed.items), |shard| {
+        Err(format!(
+            "shard {shard} does not answer, so it is unknown what has been counted under these \
+             names: try again in a moment"
+        ))
+    })
 }
 
 /// Whether two definitions count the same events and add up the same values.

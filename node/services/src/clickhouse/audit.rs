@@ -17,7 +17,7 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::audit::CopyAudit;
 
 use super::count::{CONTENT, Counted, Days, Names, count};
-use super::read::{self, own_whole_from_ms, whole_from_ms};
+use super::read::{self, whole_from_ms};
 use super::{Export, TICK};
 
 /// Maximum number of times that differences are checked, because the rows may still be in flight.
@@ -337,9 +337,9 @@ impl Export {
                 by_metric(grain, &ours, windows.into_iter(), &looked.metric_of)
             {
                 // ClickHouse may keep windows that have expired here.
-                let gone = &looked.names.own_gone;
+                let expired = &looked.names.expired;
                 if metric.and_then(|metric| looked.name_of(metric)).is_some_and(|name| {
-                    start_ms < own_whole_from_ms(&agreed, gone, name, grain, now_ms)
+                    start_ms < expired.whole_from_ms(&agreed, name, grain, now_ms)
                 }) {
                     continue;
                 }

@@ -15,7 +15,7 @@ use tallymesh_storage::shard::ShardState;
 
 use super::Export;
 use super::count::{Counted, Days, Names, count, times};
-use super::read::{look, own_whole_from_ms, whole_from_ms};
+use super::read::{look, whole_from_ms};
 
 /// After this many differing hours, over all metrics, the comparison pauses. It continues later
 /// with the same day.
@@ -292,9 +292,8 @@ impl Export {
     /// Whether the windows are missing from the shard because the metric's retention has expired
     /// them. Such windows stay in ClickHouse.
     fn is_past_own_time(&self, names: &Names, metric: &MetricName, stretch: Stretch) -> bool {
-        let whole_from_ms = own_whole_from_ms(
+        let whole_from_ms = names.expired.whole_from_ms(
             &self.router.agreed(),
-            &names.own_gone,
             metric,
             stretch.grain,
             self.clock.wall_ms(),

@@ -13,23 +13,23 @@ use tallymesh_protocol::hash::{ShardId, key_hash};
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::RowKeys;
-use tallymesh_storage::windows::{Departed, OwnGone};
+use tallymesh_storage::windows::Departed;
 
 use super::HISTORY_TIMEOUT;
-use super::read::{look, undecodable};
+use super::read::{Expired, look, undecodable};
 
 /// Keys and metric names of a shard. Metrics are only ever added.
 pub struct Names {
     pub shard: ShardId,
     pub keys: Arc<RowKeys>,
     pub metrics: Vec<MetricName>,
-    pub own_gone: Arc<OwnGone>,
+    pub expired: Expired,
 }
 
 impl Names {
     pub fn of(shard: ShardId, state: &ShardState) -> Self {
-        let own_gone = state.own_gone().clone();
-        Self { shard, keys: state.row_keys().into(), metrics: state.metric_names(), own_gone }
+        let expired = Expired::of(state);
+        Self { shard, keys: state.row_keys().into(), metrics: state.metric_names(), expired }
     }
 }
 

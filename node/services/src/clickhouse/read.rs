@@ -69,19 +69,33 @@ fn has_own_times(agreed: &Agreed) -> bool {
     agreed.own_retention().is_some() || !agreed.state().own_whole.is_none()
 }
 
-/// Like [`whole_from_ms`], for a metric that may have its own retention. `gone` is what the shard
-/// has deleted, which the cluster's settings no longer show after some changes of them.
-pub fn own_whole_from_ms(
-    agreed: &Agreed,
-    gone: &OwnGone,
-    (kind, tenant, metric): &MetricName,
-    grain: Grain,
-    now_ms: i64,
-) -> i64 {
-    let retention = agreed.retention_of(&Tenant::new(tenant), metric);
-    let (tenant, metric) = (tenant.clone(), metric.clone());
-    let of = OfMetric { tenant, metric, is_defined: *kind == MetricKind::Defined };
-    kept_from_ms(&retention, grain, now_ms).max(gone.before_ms(&of, grain).unwrap_or(i64::MIN))
+/// What a shard has deleted for its age. The cluster's settings do not always show that: this node
+/// may be behind, and they do not record every combination of earlier exceptions.
+pub struct Expired {
+    before_ms: [Option<i64>; 3],
+    own: Arc<OwnGone>,
+}
+
+impl Expired {
+    pub fn of(state: &ShardState) -> Self {
+        let before_ms = Grain::ALL.map(|grain| state.kept_from_ms(grain));
+        Self { before_ms, own: state.own_gone().clone() }
+    }
+
+    /// Like [`whole_from_ms`], for one metric in this shard.
+    pub fn whole_from_ms(
+        &self,
+        agreed: &Agreed,
+        (kind, tenant, metric): &MetricName,
+        grain: Grain,
+        now_ms: i64,
+    ) -> i64 {
+        let retention = agreed.retention_of(&Tenant::new(tenant), metric);
+        let (tenant, metric) = (tenant.clone(), metric.clone());
+        let of = OfMetric { tenant, metric, is_defined: *kind == MetricKind::Defined };
+        let gone_ms = self.own.before_ms(&of, grain).max(self.before_ms[grain as usize]);
+        kept_from_ms(&retention, grain, now_ms).max(gone_ms.unwrap_or(i64::MIN))
+    }
 }
 
 /// The names of the dimensions in the keys of a defined metric. Keys outlast the removal of their
@@ -113,7 +127,7 @@ pub struct RollupReader {
     /// Since when windows are complete, by tenant, metric and grain. `None` if all metrics have the
     /// same retention.
     own_whole_from_ms: Option<HashMap<(MetricName, Grain), i64>>,
-    own_gone: Arc<OwnGone>,
+    expired: Expired,
     now_ms: i64,
     rows: u64,
 }
@@ -130,7 +144,7 @@ struct GrainWindows {
 
 /// Why windows cannot be read. Incomplete ones are never sent to ClickHouse.
 pub enum ReadError {
-    /// The shard does not respond, or another node leads it.
+    /// The shard does not respond, another node leads it, or this node lacks its metrics.
     NoAnswer,
     Unopened(Vec<Unreadable>),
     /// The files are open, but one is damaged, or their windows need too much memory together.
@@ -163,13 +177,14 @@ impl RollupReader {
                 .into_iter()
                 .map(|grain| (grain, state.pin_windows(grain, &windows)))
                 .collect();
-            (state.applied_index(), state.pin_keys(&windows), pinned, state.own_gone().clone())
+            (state.applied_index(), state.pin_keys(&windows), pinned, Expired::of(state))
         };
         // Read the epoch before the data: if it increases meanwhile, the rows must not seem newer
         // than they are.
         let epoch = export.epoch();
-        let (index, keys, pinned, own_gone) =
+        let (index, keys, pinned, expired) =
             look(&export.router, shard, pin).await.ok_or(ReadError::NoAnswer)?;
+        export.router.know_definitions_of(shard).await.map_err(|_| ReadError::NoAnswer)?;
         let agreed = export.router.agreed();
         let mut grains = Vec::with_capacity(pinned.len());
         for (grain, mut windows) in pinned {
@@ -187,7 +202,8 @@ impl RollupReader {
             let Ok(Ok((windows, extra))) = tokio::task::spawn_blocking(read).await else {
                 return Err(ReadError::Undecodable);
             };
-            let whole_from_ms = whole_from_ms(&agreed, grain, now_ms);
+            let whole_from_ms = whole_from_ms(&agreed, grain, now_ms)
+                .max(expired.before_ms[grain as usize].unwrap_or(i64::MIN));
             grains.push(GrainWindows { grain, whole_from_ms, extra, windows });
         }
         Ok(Self {
@@ -197,7 +213,7 @@ impl RollupReader {
             grains,
             version: version(epoch, index),
             own_whole_from_ms: has_own_times(&agreed).then(HashMap::new),
-            own_gone,
+            expired,
             now_ms,
             agreed,
             default_dimensions: DEFAULT_DIMENSIONS.map(str::to_owned).to_vec(),
@@ -226,7 +242,7 @@ impl RollupReader {
             if let Some(known) = &mut self.own_whole_from_ms {
                 let place = ((key.kind, key.tenant.to_owned(), key.metric.to_owned()), *grain);
                 let of = |(metric, grain): &(MetricName, Grain)| {
-                    own_whole_from_ms(&self.agreed, &self.own_gone, metric, *grain, self.now_ms)
+                    self.expired.whole_from_ms(&self.agreed, metric, *grain, self.now_ms)
                 };
                 if window.start_ms < *known.entry(place).or_insert_with_key(of) {
                     continue;

@@ -331,7 +331,7 @@ impl Current {
         let of = name.of;
         let look = move |state: &ShardState| (state.held(of), state.taken().clone());
         let (mut held, taken) = self.router.look_here(shard, until, look).await?;
-        name_dimensions(&self.router, &mut held.dimensions);
+        name_dimensions(&self.router, shard, &mut held.dimensions).await.map_err(unavailable)?;
         let kept = held.files(name.tenant.as_str());
         let deleted = DeletedByFile::of_shard(&kept, &taken, self.router.shards())
             .ok_or_else(|| unavailable(being_rewritten(name)))?;

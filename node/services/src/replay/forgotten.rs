@@ -9,7 +9,7 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::order::{BACK_KEPT_MAX, ForgottenPerson, Order, all, catch_up, everywhere, people_left};
+use super::order::{BACK_KEPT_MAX, ForgottenPerson, Order, all, everywhere, people_left};
 
 /// People whose events must not be exported.
 pub struct ForgottenPeople {
@@ -24,7 +24,7 @@ impl ForgottenPeople {
     /// # Errors
     /// The metadata group has no majority.
     pub async fn by_now(router: &ShardRouter) -> Result<Self, String> {
-        catch_up(router).await?;
+        router.catch_up().await?;
         Ok(Self::of(router, |order| Some(order.ended_ms.unwrap_or(i64::MAX))))
     }
 

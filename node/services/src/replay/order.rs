@@ -20,7 +20,7 @@ pub use self::store::{
     BACK_KEPT_MAX, all, begin, ended_lately, find, is_incomplete, remove, resume, running,
     running_by_now, update, update_as,
 };
-pub(super) use self::store::{catch_up, everywhere, people_left};
+pub(super) use self::store::{everywhere, people_left};
 use super::days::LeftOut;
 
 /// Number of events after which a shard ends a pass over the events of people to forget. However

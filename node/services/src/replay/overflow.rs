@@ -15,7 +15,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::request::{
-    DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
+    DimensionFilter, DimensionRef, MetricSelector, ScanPlan, ShardQuery, Slice,
 };
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
@@ -124,14 +124,16 @@ fn all_of(days: &[Days]) -> ScanPlan {
     ScanPlan { slices: days.iter().map(slice).collect(), buckets: 1 }
 }
 
-/// The answer of one shard.
+/// The answer of a shard that this node leads.
 async fn ask(
     router: &ShardRouter,
     shard: ShardId,
     query: ShardQuery,
 ) -> Result<PartialAnswer, Problem> {
-    let answers = router.query(Arc::new(query), ANSWER_TIME_MAX, Partial::Fail).await.answers;
-    let own = answers.into_iter().find(|(from, _)| *from == shard);
+    let (query, shards) = (Arc::new(query), [shard]);
+    let asked =
+        router.local().query(router, &shards, query, ANSWER_TIME_MAX, false, Arc::default());
+    let own = asked.await.answers.pop();
     Ok(own.map(|(_, answer)| answer).transpose()?.unwrap_or_default().with_cells_only())
 }
 

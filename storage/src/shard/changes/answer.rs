@@ -144,8 +144,7 @@ impl ShardState {
             metrics: metrics.collect(),
             hours,
             definitions_version: self.settings.definitions_version,
-            expired_before_ms: Grain::ALL
-                .map(|grain| self.windows.expired_before_ms(grain).max(self.whole_since.of(grain))),
+            expired_before_ms: Grain::ALL.map(|grain| self.kept_from_ms(grain)),
         }
     }
 }

@@ -113,7 +113,10 @@ impl History {
         shard: ShardId,
         mut leaving: LeavingShard,
     ) -> bool {
-        name_dimensions(router, &mut leaving.dimensions);
+        if let Err(error) = name_dimensions(router, shard, &mut leaving.dimensions).await {
+            tracing::info!(%shard, error, "windows cannot move to files yet");
+            return false;
+        }
         let may_split = router.agreed().state().all_read(FORMAT_EARLY);
         let written = tokio::task::spawn_blocking(move || {
             let written = write_at_most(&mut leaving, shard, ENTRY_FILES_BYTES_MAX, may_split);

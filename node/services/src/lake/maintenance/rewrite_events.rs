@@ -60,6 +60,10 @@ pub async fn remove_erased(turn: &Turn<'_>) -> Outcome {
 /// Examines or rewrites one file that may have expired events.
 pub async fn remove_expired(turn: &Turn<'_>) -> Outcome {
     let Turn { history, router, shard, now_ms, .. } = *turn;
+    // Without the exceptions, all that is known of the files would look outdated.
+    if !router.has_current_settings() {
+        return Ok(false);
+    }
     let schedule = &history.maintenance.schedule;
     let own = shorter(router);
     let times = own.as_deref().map(number_in_names);

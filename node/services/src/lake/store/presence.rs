@@ -117,22 +117,28 @@ impl History {
     /// # Errors
     /// It may be on that member's machine only.
     pub async fn check_outlasts(&self, router: &ShardRouter, member: u64) -> Result<(), String> {
-        let Some(store) = self.store.as_ref().filter(|store| !store.is_bucket()) else {
-            return Ok(());
+        let has_files = !sample(router).is_empty();
+        let is_me = router.cluster().is_some_and(|cluster| cluster.me() == member);
+        let sees_them = match &self.store {
+            Some(store) if store.is_bucket() => return Ok(()),
+            Some(store) => self.presence.search(store, router).await?.is_none(),
+            None => !has_files,
         };
-        let is_unshared = if router.cluster().is_some_and(|cluster| cluster.me() == member) {
-            !sample(router).is_empty() && self.users.absent(store, router).await?.is_some()
-        } else {
-            self.presence.search(store, router).await?.is_some()
+        let why = match &self.store {
+            _ if !sees_them && !is_me => {
+                "the node that was asked does not see the history files, so it cannot tell who has \
+                 them: ask one that does"
+            }
+            Some(store) if is_me && has_files && sees_them => {
+                if self.users.absent(store, router).await?.is_none() {
+                    return Ok(());
+                }
+                "not all nodes see the history files, and this one may have the only copy: first \
+                 copy them to a place that all nodes share, and set `lake.url` to it"
+            }
+            _ => return Ok(()),
         };
-        if is_unshared {
-            return Err(format!(
-                "not all nodes see the history files in {}, and this one may have the only copy: \
-                 first copy them to a place that all nodes share, and set `lake.url` to it",
-                store.place()
-            ));
-        }
-        Ok(())
+        Err(why.to_owned())
     }
 
     /// Whether a file that has just been uploaded is in the right store. A directory may have been

@@ -106,7 +106,7 @@ impl History {
         let mut due = orphans.due(now_ms, grace_ms);
         if !due.is_empty() {
             let Some(named) = look(router, shard, Named::of).await else { return Ok(0) };
-            due.retain(|name| !named.has(name));
+            due.retain(|name| is_in_table(name) && !named.has(name));
             due.truncate(SWEPT_FILES_MAX);
         }
         if !due.is_empty() {

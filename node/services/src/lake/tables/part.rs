@@ -46,7 +46,7 @@ impl Tables {
             self.router.look_here(shard, until, move |state| state.held(of)).await
         };
         let mut held = looked.map_err(|problem| problem.detail)?;
-        name_dimensions(&self.router, &mut held.dimensions);
+        name_dimensions(&self.router, shard, &mut held.dimensions).await?;
         let kept = held.files(name.tenant.as_str());
         if kept.iter().any(|kept| !kept.is_whole()) {
             // Until the files are rewritten, clients would read the replaced windows as well.

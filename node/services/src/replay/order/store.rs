@@ -61,15 +61,8 @@ pub fn running(state: &MetaState) -> Vec<(Tenant, Order)> {
 /// # Errors
 /// Fails if the metadata group has no majority.
 pub async fn running_by_now(router: &ShardRouter) -> Result<Vec<(Tenant, Order)>, String> {
-    catch_up(router).await?;
+    router.catch_up().await?;
     Ok(running(router.agreed().state()))
-}
-
-pub(in crate::replay) async fn catch_up(router: &ShardRouter) -> Result<(), String> {
-    // Propose a no-op: the deletion of a document that cannot exist. Once it is committed, this
-    // node has seen all earlier changes.
-    router.decide(command(&Tenant::default(), 0, "", None, router.clock().wall_ms())?).await?;
-    Ok(())
 }
 
 /// Whether an order ended at most [`SKEW_MS_MAX`] before a time, or later.
