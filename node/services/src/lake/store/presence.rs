@@ -117,28 +117,29 @@ impl History {
     /// # Errors
     /// It may be on that member's machine only.
     pub async fn check_outlasts(&self, router: &ShardRouter, member: u64) -> Result<(), String> {
-        let has_files = !sample(router).is_empty();
         let is_me = router.cluster().is_some_and(|cluster| cluster.me() == member);
-        let sees_them = match &self.store {
-            Some(store) if store.is_bucket() => return Ok(()),
-            Some(store) => self.presence.search(store, router).await?.is_none(),
-            None => !has_files,
-        };
-        let why = match &self.store {
-            _ if !sees_them && !is_me => {
-                "the node that was asked does not see the history files, so it cannot tell who has \
-                 them: ask one that does"
+        let has_files = !sample(router).is_empty();
+        let outlasts = match &self.store {
+            None => is_me || !has_files,
+            Some(store) if store.is_bucket() => true,
+            // The directory may have files of shards that have moved to other nodes.
+            Some(store) if is_me => {
+                self.users.absent(store, router).await?.is_none()
+                    || store.list_where(&|_, _| true, 1).await?.is_empty()
             }
-            Some(store) if is_me && has_files && sees_them => {
-                if self.users.absent(store, router).await?.is_none() {
-                    return Ok(());
-                }
-                "not all nodes see the history files, and this one may have the only copy: first \
-                 copy them to a place that all nodes share, and set `lake.url` to it"
+            Some(store) => {
+                store.signed_by(member).await?.is_some()
+                    || (has_files && self.presence.search(store, router).await?.is_none())
             }
-            _ => return Ok(()),
         };
-        Err(why.to_owned())
+        let why = if is_me {
+            "not all nodes see the history files, and this one may have the only copy: first copy \
+             them to a place that all nodes share, and set `lake.url` to it"
+        } else {
+            "that node may have the only copy of history files, as it does not share `lake.url` \
+             with the one that was asked: send this request to the node itself"
+        };
+        if outlasts { Ok(()) } else { Err(why.to_owned()) }
     }
 
     /// Whether a file that has just been uploaded is in the right store. A directory may have been
