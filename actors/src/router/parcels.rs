@@ -215,7 +215,7 @@ impl ShardRouter {
     async fn backfill(&self, shard: ShardId, known: &mut FileNumbers) -> Result<(), String> {
         let (mut message, mut lacks_tenant) = self.backfill_message(shard, known).await?;
         if lacks_tenant {
-            // Its events would never get rows, although this node may only have missed its creation.
+            // Its events would never get rows, although this node may merely be behind.
             self.catch_up().await?;
             (message, lacks_tenant) = self.backfill_message(shard, known).await?;
         }

@@ -308,8 +308,8 @@ impl Backups {
         }
     }
 
-    /// Returns the id of the newest backup in a place, if it is newer than any that this cluster has
-    /// made. A copy of its data directories may then be writing there, too.
+    /// Returns the id of the newest backup in a place, if it is newer than any that this cluster
+    /// has made. A copy of its data directories may then be writing there, too.
     ///
     /// # Errors
     /// The place cannot be read, or that backup is ahead of this cluster, and must stay the newest.
@@ -407,8 +407,8 @@ impl Backups {
             (0, _) => (0, None),
             (_, Some(id)) => {
                 let warning = format!(
-                    "old backups were not deleted, because this cluster does not know of {id}: if a \
-                     clone made it, give that another place"
+                    "old backups were not deleted, because this cluster does not know of {id}: if \
+                     a clone made it, give that another place"
                 );
                 tracing::warn!(
                     warning,

@@ -108,8 +108,8 @@ impl PendingSettings {
     async fn propose(&mut self, cluster: &Cluster, state: &MetaState) {
         let (Some(settings), false) = (&state.settings, cluster.is_leaving()) else { return };
         if !cluster.has_current_settings(state) {
-            // This node may have been disconnected and have outdated settings. If their retention is
-            // shorter, the shard would delete data that must be kept.
+            // This node may have been disconnected and have outdated settings. If their retention
+            // is shorter, the shard would delete data that must be kept.
             return;
         }
         let replicas = cluster.replicas();

@@ -108,8 +108,9 @@ async fn check_names(
             return Err(Problem::new(
                 ErrorCode::BadRange,
                 format!(
-                    "on {}, some events named `{name}` were counted as `{OTHER}`, because there were \
-                 too many names. Recomputing would count them twice: leave out that name or day",
+                    "on {}, some events named `{name}` were counted as `{OTHER}`, because there \
+                     were too many names. Recomputing would count them twice: leave out that name \
+                     or day",
                     &rfc3339(from_ms)[..10]
                 ),
             ));

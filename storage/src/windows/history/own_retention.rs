@@ -101,8 +101,8 @@ impl OwnGone {
         file.name = format!("{stem}{}", self.mark_of(file));
     }
 
-    /// Like [`Self::mark`], for a file that was written without leaving anything out. It has expired
-    /// metrics if their events were imported after they expired, and is then left to be rewritten.
+    /// Like [`Self::mark`], for a file that was written without leaving anything out. It has
+    /// expired metrics if their events were imported late, and is then left to be rewritten.
     pub fn mark_if_without(&self, keys: &FileKeys, file: &mut HistoryFile) {
         let is_out = |key: KeyView<'_>| self.before_of(&key, file.grain) >= Some(file.to_ms);
         if self.out_of(file).next().is_some() && !keys.iter().filter_map(KeyView::parse).any(is_out)
