@@ -8,6 +8,7 @@ pub mod batch;
 pub mod body;
 pub mod parse;
 pub mod person;
+pub(crate) mod prefetch;
 pub mod raw;
 pub mod visitor;
 

@@ -7,6 +7,7 @@ use hashbrown::HashTable;
 use rkyv::util::AlignedVec;
 
 use crate::event::batch::ShardBatch;
+use crate::event::prefetch::{self, LINE_BYTES};
 use crate::event::raw::RawColumns;
 use crate::event::visitor::Visitor;
 use crate::event::{Event, person};
@@ -174,7 +175,22 @@ impl ShardColumns {
         let key = self.key(key_hash, key);
         self.batch.keys.push(key);
         self.bytes += EVENT_BYTES;
+        self.prefetch();
         &mut self.batch
+    }
+
+    /// Asks for the memory of the next few rows and keys.
+    #[inline(always)]
+    fn prefetch(&self) {
+        let batch = &self.batch;
+        prefetch::past_end(&batch.keys, LINE_BYTES / 2);
+        prefetch::past_end(&batch.times, LINE_BYTES / 2);
+        prefetch::past_end(&batch.ids, LINE_BYTES);
+        prefetch::past_end(&batch.users, LINE_BYTES / 2);
+        prefetch::past_end(&batch.sessions, LINE_BYTES / 2);
+        prefetch::past_end(&batch.values, LINE_BYTES / 2);
+        prefetch::past_end(&batch.key_hashes, LINE_BYTES / 2);
+        prefetch::past_end(&batch.key_bytes, LINE_BYTES);
     }
 
     /// Sets the weight of the last event. Most batches have no weights and therefore no such

@@ -34,6 +34,7 @@ use rkyv::util::AlignedVec;
 
 use super::Event;
 use super::parse::write_properties;
+use super::prefetch::{self, LINE_BYTES};
 use super::visitor::Visitor;
 use crate::key::KeyView;
 use crate::limits::{PART_BYTES_MAX, RAW_PROPERTIES_BYTES_MAX};
@@ -104,6 +105,9 @@ impl RawColumns {
             0
         };
         put_length(&mut self.fields, length);
+        prefetch::past_end(&self.fields, LINE_BYTES);
+        prefetch::past_end(&self.texts, LINE_BYTES);
+        prefetch::past_end(&self.texts, 2 * LINE_BYTES);
     }
 
     pub fn is_empty(&self) -> bool {

@@ -23,9 +23,10 @@ impl<'a> RawText<'a> {
     #[inline]
     pub(super) fn put(out: &mut Vec<u8>, text: Option<&str>) {
         let Some(text) = text.map(str::as_bytes) else { return out.push(NONE) };
-        if let Some(uuid) = uuid_of(text) {
+        if let Some([first, second]) = uuid_of(text) {
             out.push(UUID);
-            return out.extend_from_slice(&uuid);
+            out.extend_from_slice(&first);
+            return out.extend_from_slice(&second);
         }
         if text.len() < usize::from(LONG - SHORT) {
             out.push(text.len() as u8 + SHORT);
@@ -107,32 +108,37 @@ pub(super) fn take_length(rest: &mut &[u8]) -> Option<usize> {
     None
 }
 
-/// Parses a UUID into its bytes. `None` unless the text is in canonical form, because it must
+/// Parses a UUID into its two halves. `None` unless the text is in canonical form, because it must
 /// be possible to restore it exactly.
-#[inline]
-fn uuid_of(text: &[u8]) -> Option<[u8; 16]> {
+///
+/// All of this stays in registers. Digits that are gathered in memory and loaded as one vector
+/// make the processor wait for all earlier stores, including those to the columns.
+#[inline(always)]
+fn uuid_of(text: &[u8]) -> Option<[[u8; 8]; 2]> {
     let text: &[u8; 36] = text.try_into().ok()?;
     if (text[8] ^ b'-') | (text[13] ^ b'-') | (text[18] ^ b'-') | (text[23] ^ b'-') != 0 {
         return None;
     }
-    let mut digits = [0; 32];
-    digits[..8].copy_from_slice(&text[..8]);
-    digits[8..12].copy_from_slice(&text[9..13]);
-    digits[12..16].copy_from_slice(&text[14..18]);
-    digits[16..20].copy_from_slice(&text[19..23]);
-    digits[20..].copy_from_slice(&text[24..]);
-    // Nothing below branches on a digit, so the compiler uses vector instructions.
-    let mut is_invalid = false;
-    for digit in &mut digits {
-        let (number, letter) = (digit.wrapping_sub(b'0'), digit.wrapping_sub(b'a'));
-        is_invalid |= (number > 9) & (letter > 5);
-        *digit = number.min(letter.wrapping_add(10));
-    }
-    let byte = |at: usize| {
-        let pair = u16::from_le_bytes([digits[2 * at], digits[2 * at + 1]]);
-        (pair << 4 | pair >> 8) as u8
+    let four = |at: usize| {
+        u64::from(u32::from_le_bytes([text[at], text[at + 1], text[at + 2], text[at + 3]]))
     };
-    (!is_invalid).then(|| std::array::from_fn(byte))
+    let first = unhex(four(0) | four(4) << 32)? | unhex(four(9) | four(14) << 32)? << 32;
+    let second = unhex(four(19) | four(24) << 32)? | unhex(four(28) | four(32) << 32)? << 32;
+    Some([first.to_le_bytes(), second.to_le_bytes()])
+}
+
+/// Turns eight hexadecimal digits in lower case into four bytes, both little-endian.
+#[inline(always)]
+fn unhex(digits: u64) -> Option<u64> {
+    const EACH: u64 = u64::from_le_bytes([1; 8]);
+    // Letters have bit 6 set, and their low bits are 9 less than their value.
+    let values = ((digits & (15 * EACH)) + 9 * (digits >> 6 & EACH)) & (15 * EACH);
+    // Anything but a digit differs from its value spelled again.
+    let letters = (values + 6 * EACH) >> 4 & EACH;
+    let again = values + u64::from(b'0') * EACH + u64::from(b'a' - b'9' - 1) * letters;
+    let bytes = (values << 4 | values >> 8) & 0x00ff_00ff_00ff_00ff;
+    let pairs = (bytes | bytes >> 8) & 0x0000_ffff_0000_ffff;
+    (again == digits).then_some((pairs | pairs >> 16) & 0xffff_ffff)
 }
 
 fn spelled(uuid: &[u8; 16]) -> String {
@@ -160,7 +166,8 @@ mod tests {
                 b'-' => byte == b'-',
                 _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
             };
-            let again = uuid_of(&text).map(|uuid| spelled(&uuid).into_bytes());
+            let uuid = uuid_of(&text).and_then(|halves| halves.concat().try_into().ok());
+            let again = uuid.map(|uuid| spelled(&uuid).into_bytes());
             assert_eq!(again, is_usual.then(|| text.to_vec()), "{byte:#x} at {place}");
         }
     }
