@@ -8,6 +8,7 @@ use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::documents::DocumentChange;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
+use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
@@ -21,14 +22,14 @@ impl ShardRouter {
     /// definitions are refused as stale.
     ///
     /// # Errors
-    /// Returns the reason why the change was refused, as text for operators.
+    /// As [`Self::can_define`]; 422 if the cluster refuses the change.
     pub async fn define(
         &self,
         by: &Author,
         tenant: &Tenant,
         from_version: u64,
         definitions: Vec<MetricDefinition>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         self.can_define(tenant, &definitions).await?;
         let command = if *tenant == Tenant::default() {
             // Older builds only know this command.
@@ -36,7 +37,7 @@ impl ShardRouter {
         } else {
             MetaCommand::DefineFor { tenant: tenant.clone(), from_version, definitions }
         };
-        self.change(by, command).await?;
+        self.change(by, command).await.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
         self.has_heard(|state| {
             state
                 .settings

@@ -5,12 +5,16 @@ use std::collections::BTreeMap;
 use tallymesh_cluster::messages::Ask;
 use tallymesh_cluster::meta::metrics::dimension_history::IncompatibleDefinition;
 use tallymesh_protocol::definition::MetricDefinition;
+use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::local::read::cardinality::MetricUse;
 
 use super::{Listed, gather};
 use crate::router::ShardRouter;
+
+/// When a client should repeat a check for which a shard did not answer.
+const ASK_AGAIN_AFTER_MS: u64 = 1_000;
 
 impl ShardRouter {
     /// All metrics of a tenant that have keys, by kind and name.
@@ -34,13 +38,14 @@ impl ShardRouter {
     /// definition can be changed freely until it has counted something.
     ///
     /// # Errors
-    /// Explains which data could no longer be queried and what to do about it, or which shard
-    /// cannot tell, as text for users.
+    /// 422 with the data that could no longer be queried and what to do about it; 503 if a shard
+    /// cannot tell.
     pub async fn can_define(
         &self,
         tenant: &Tenant,
         definitions: &[MetricDefinition],
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
+        let refuse = |why: String| Err(Problem::new(ErrorCode::BadParameter, why));
         let present = self.definitions_of(tenant);
         let new: Vec<&str> = definitions
             .iter()
@@ -51,7 +56,7 @@ impl ShardRouter {
         let events =
             if new.is_empty() { Vec::new() } else { all_of(self.list_event_names(tenant).await)? };
         if let Some(name) = new.into_iter().find(|name| events.iter().any(|event| event == name)) {
-            return Err(format!(
+            return refuse(format!(
                 "metric `{name}`: events of that name have been counted, and the metric would \
                  hide them; choose another name, such as `{name}_by_plan`"
             ));
@@ -65,7 +70,7 @@ impl ShardRouter {
             uses.iter()
                 .any(|metric| metric.kind == MetricKind::Defined && metric.metric == unfit.name)
         };
-        unfit.iter().find(has_counted).map_or(Ok(()), |unfit| Err(unfit.to_string()))
+        unfit.iter().find(has_counted).map_or(Ok(()), |unfit| refuse(unfit.to_string()))
     }
 
     /// Returns a warning for each of these definitions under whose name something else may have
@@ -105,12 +110,13 @@ impl ShardRouter {
 }
 
 /// The items, if every shard has listed its own.
-fn all_of<T>(listed: Listed<T>) -> Result<Vec<T>, String> {
+fn all_of<T>(listed: Listed<T>) -> Result<Vec<T>, Problem> {
     listed.missing.map_or(Ok(listed.items), |shard| {
-        Err(format!(
+        let detail = format!(
             "shard {shard} does not answer, so it is unknown what has been counted under these \
              names: try again in a moment"
-        ))
+        );
+        Err(Problem::new(ErrorCode::ShardUnavailable, detail).retry_after_ms(ASK_AGAIN_AFTER_MS))
     })
 }
 

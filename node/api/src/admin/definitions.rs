@@ -54,11 +54,7 @@ async fn change(
     wanted: Definitions,
 ) -> Result<Json<Definitions>, HttpProblem> {
     let warnings = app.router.earlier_counts(&caller.tenant, &wanted.definitions).await;
-    let defined = app
-        .router
-        .define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions)
-        .await;
-    defined.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
+    app.router.define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions).await?;
     uncounted::survey_briefly(&app.router).await;
     Ok(Json(Definitions { warnings, ..current(app, caller) }))
 }
@@ -103,10 +99,9 @@ async fn replace(
     if !is_dry {
         return change(&app, &caller, wanted).await;
     }
-    let refused = |why: String| Problem::new(ErrorCode::BadParameter, why);
     DefinitionSet::compile(wanted.version, wanted.definitions.clone())
-        .map_err(|error| refused(error.to_string()))?;
-    app.router.can_define(&caller.tenant, &wanted.definitions).await.map_err(refused)?;
+        .map_err(|error| Problem::new(ErrorCode::BadParameter, error.to_string()))?;
+    app.router.can_define(&caller.tenant, &wanted.definitions).await?;
     let warnings = app.router.earlier_counts(&caller.tenant, &wanted.definitions).await;
     Ok(Json(Definitions { warnings, ..current(&app, &caller) }))
 }

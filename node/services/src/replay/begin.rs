@@ -198,7 +198,7 @@ pub async fn define_with_past(
         definitions.push(definition.clone());
         let defined =
             router.define(&caller.author(), &caller.tenant, set.version(), definitions).await;
-        defined.map_err(|why| bad("as", why))?;
+        defined.map_err(|problem| problem.field("as"))?;
     }
     let started = start(router, ids, caller, definition, is_new, looked).await;
     uncounted::survey_briefly(router).await;
