@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::definition::FieldRef;
 use deleted::DeletedIn;
 
 /// Path at which the SQL process accepts a [`SqlStatement`] to run. The next constant is the path
@@ -145,6 +146,13 @@ pub struct SqlStatement {
     /// If set, only this part of the statement is run, on behalf of another node. The answer is an
     /// Arrow stream of the aggregates' states.
     pub fragment: Option<Fragment>,
+}
+
+/// The name of a dimension without `properties.`, unless that would mean another field. Metrics
+/// may spell a property either way, and one column has the values of them all.
+pub fn short_name(dimension: &str) -> &str {
+    let short = dimension.strip_prefix("properties.");
+    short.filter(|short| FieldRef::parse(short) == FieldRef::parse(dimension)).unwrap_or(dimension)
 }
 
 /// A time in which a metric may lack events from before its definition.

@@ -39,7 +39,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::sql::{
     ASK, DESCRIBE, Format, Kind, NO_COLUMN, PgClient, PropertyColumn, RetainedSince, SqlStatement,
-    Table, UncountedTime, Windows,
+    Table, UncountedTime, Windows, short_name,
 };
 use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
@@ -474,9 +474,10 @@ impl Sql {
                 .definitions_of(tenant.as_str())
                 .iter()
                 .flat_map(|definition| &definition.dimensions)
+                .flat_map(|name| [short_name(name), name])
             {
-                if !DEFAULT_DIMENSIONS.contains(&name.as_str()) && !names.contains(name) {
-                    names.push(name.clone());
+                if !DEFAULT_DIMENSIONS.contains(&name) && names.iter().all(|known| known != name) {
+                    names.push(name.to_owned());
                 }
             }
             names

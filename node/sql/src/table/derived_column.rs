@@ -12,7 +12,7 @@ use datafusion::common::{Result, exec_datafusion_err, exec_err};
 use datafusion::logical_expr::{
     ColumnarValue, ScalarFunctionArgs, ScalarUDFImpl, Signature, Volatility,
 };
-use tallymesh_protocol::sql::Kind;
+use tallymesh_protocol::sql::{Kind, short_name};
 
 use crate::functions::json::{self, Cell};
 
@@ -206,11 +206,13 @@ fn properties(names: &[String], arrays: &[ArrayRef]) -> Result<ArrayRef> {
 fn dimension(name: &str, maps: &ArrayRef) -> Result<ArrayRef> {
     let Some(maps) = maps.as_map_opt() else { return exec_err!("dimensions are no map") };
     let (names, values) = (maps.keys().as_string::<i32>(), maps.values().as_string::<i32>());
+    let (short, long) = (short_name(name), format!("properties.{}", short_name(name)));
+    let spellings = [short, if short_name(&long) == short { &long } else { short }];
     let mut made = StringViewBuilder::with_capacity(maps.len());
     for (row, ends) in maps.offsets().windows(2).enumerate() {
         let mut members = ends[0] as usize..ends[1] as usize;
         let found = members
-            .find(|at| names.value(*at) == name)
+            .find(|at| spellings.contains(&names.value(*at)))
             .filter(|at| maps.is_valid(row) && values.is_valid(*at));
         made.append_option(found.map(|at| values.value(at)));
     }

@@ -290,6 +290,27 @@ async fn what_was_counted_is_what_the_metrics_say() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_property_has_one_column_however_metrics_spell_it() {
+    let Some(node) = node(|_| ()).await else { return };
+    for (name, dimension) in [("a", "plan"), ("b", "properties.plan"), ("c", "properties.source")] {
+        let metric = json!({"name": name, "event": ["buy"], "dimensions": [dimension]});
+        assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
+    }
+    let buy =
+        json!({"event": "buy", "source": "web", "properties": {"plan": "pro", "source": "ad"}});
+    assert!(node.post_json("/v1/events", &buy).await.is_ok());
+    // The shards answer without a filter on `events`, and files with it.
+    for more in ["", "and events > 0"] {
+        let sql = format!(
+            "select metric, plan, source, sum(events) from rollups_1m \
+             where defined and metric in ('a', 'b', 'c') {more} group by 1, 2, 3 order by 1"
+        );
+        let expected = json!([["a", "pro", null, 1], ["b", "pro", null, 1], ["c", null, null, 1]]);
+        assert_eq!(rows(&node, &sql).await, expected, "{sql}");
+    }
+}
+
 /// The lines of a plan.
 async fn plan(node: &TestNode, sql: &str) -> String {
     let lines = rows(node, sql).await;

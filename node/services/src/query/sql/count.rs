@@ -22,7 +22,7 @@ use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice, TimeRange,
 };
-use tallymesh_protocol::query::sql::Count;
+use tallymesh_protocol::query::sql::{Count, short_name};
 use tallymesh_protocol::query::wire::{ShardResult, encode_answers};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::held::TableOf;
@@ -116,7 +116,10 @@ impl Part {
     ) -> Option<Self> {
         let name = name_column(&asked.table);
         let place = |column: &str| {
-            dimensions.iter().position(|name| name == column).map(DimensionRef::Index)
+            dimensions
+                .iter()
+                .position(|name| short_name(name) == short_name(column))
+                .map(DimensionRef::Index)
         };
         for column in &asked.columns {
             let value = match (column.as_str(), place(column)) {
