@@ -12,6 +12,7 @@ pub mod documents;
 pub mod group;
 pub mod hot;
 pub mod keys;
+pub mod losses;
 pub mod metrics;
 mod restore;
 pub mod settings;

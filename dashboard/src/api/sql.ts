@@ -14,7 +14,12 @@ export const rowsSchema = z.object({
   rows: z.array(z.array(z.unknown())),
   is_truncated: z.boolean(),
   took_ms: z.number(),
-  receipt: z.object({ uncounted: z.array(uncountedSchema).optional() }).optional(),
+  receipt: z
+    .object({
+      uncounted: z.array(uncountedSchema).optional(),
+      lost: z.object({ from: z.string(), to: z.string() }).optional(),
+    })
+    .optional(),
 });
 export type Rows = z.infer<typeof rowsSchema>;
 

@@ -46,6 +46,15 @@ describe("the line under a panel", () => {
     ]);
   });
 
+  it("says that nodes were lost", () => {
+    const { from, to } = told().receipt;
+    const one = told({ complete: false, lost: { from, to } });
+    expect(line([one])).toBe("partial · nodes were lost · 16 of 16 shards · 3 ms");
+    expect(sentences([one, one], "UTC", false).filter((s) => s.term === "Lost")).toEqual([
+      { term: "Lost", text: expect.stringMatching(/^Events from .* to .* may be missing/) },
+    ]);
+  });
+
   it("is as good as the worst answer of the panel", () => {
     const partial = told({ complete: false, shards: { asked: 16, answered: 14 }, took_ms: 9 });
     for (const several of [

@@ -38,6 +38,14 @@ const gapsOf = (told: Told[]) => [
 
 const uncountedOf = (told: Told[]) => told.flatMap((t) => t.receipt.uncounted ?? []);
 
+const lostOf = (told: Told[]) => told.flatMap((t) => t.receipt.lost ?? []);
+
+export function lostInWords(lost: NonNullable<Receipt["lost"]>, tz: string): string {
+  const [from, to] = [Date.parse(lost.from), moment(Date.parse(lost.to), tz)];
+  const time = from > 0 ? `from ${moment(from, tz)} to ${to}` : `before ${to}`;
+  return `Events ${time} may be missing, because nodes were lost.`;
+}
+
 /** The receipt mentions it if an answer was cached for longer than this, in milliseconds. */
 const OLD_MS = 5_000;
 
@@ -58,6 +66,7 @@ export function line(told: Told[]): string {
     isPartial(told) ? "partial" : "complete",
     ...(gapsOf(told).length > 0 ? ["some is archived"] : []),
     ...(uncountedOf(told).length > 0 ? ["some was never counted"] : []),
+    ...(lostOf(told).length > 0 ? ["nodes were lost"] : []),
     `${answered} of ${count(asked, "shard")}`,
     ...rounded,
   ];
@@ -109,6 +118,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
     ({ metric, from, to, backfill }) =>
       `${metric} from ${moment(Date.parse(from), tz)} to ${moment(Date.parse(to), tz)}. To count the events that are still kept: ${backfill}`,
   );
+  const lost = lostOf(told).map((one) => lostInWords(one, tz));
   const counted = isPartial(told)
     ? missing > 0
       ? `${answered} of ${count(asked, "shard")} answered. What the other ${missing === 1 ? "one has" : `${missing} have`} counted is missing here.`
@@ -143,6 +153,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
     { term: "Counted", text: counted },
     ...archived,
     ...[...new Set(uncounted)].map((text) => ({ term: "Not counted", text })),
+    ...[...new Set(lost)].map((text) => ({ term: "Lost", text })),
     { term: "Exactness", text: exact.join(" ") },
     { term: "Freshness", text: fresh },
   ];

@@ -29,7 +29,7 @@ use Scope::{Admin, Ingest, Query, Sql};
 
 /// Permissions by method and route. `HEAD` is treated like `GET`.
 #[rustfmt::skip]
-const TABLE: [(&str, &str, Access); 131] = [
+const TABLE: [(&str, &str, Access); 133] = [
     ("POST", "/v1/events", Tenant(Ingest)),
     ("POST", "/events", Tenant(Ingest)),
     // These routes reveal data about individual people, so restricted keys cannot use them.
@@ -138,6 +138,8 @@ const TABLE: [(&str, &str, Access); 131] = [
     ("GET", "/v1/cluster", Cluster(Query)),
     ("GET", "/v1/cluster/actors", Cluster(Query)),
     ("POST", "/v1/cluster/drain", Cluster(Admin)),
+    ("GET", "/v1/cluster/losses", Cluster(Query)),
+    ("DELETE", "/v1/cluster/losses/{id}", Cluster(Admin)),
     ("POST", "/v1/cluster/move", Cluster(Admin)),
     ("POST", "/v1/cluster/rebalance", Cluster(Admin)),
     ("POST", "/v1/cluster/recover", Cluster(Admin)),

@@ -401,8 +401,10 @@ impl Backups {
             metadata,
             shards,
             ended_orders,
+            epoch: Some(self.router.agreed().state().epoch),
         };
         vault.write(&manifest).await?;
+        let losses: Vec<u32> = self.router.agreed().state().losses().into_keys().collect();
         let (removed, warning) = match (order.keep, foreign) {
             (0, _) => (0, None),
             (_, Some(id)) => {
@@ -416,7 +418,7 @@ impl Backups {
                 );
                 (0, Some(warning))
             }
-            (keep, None) => match vault.prune(keep as usize, &manifest.id).await {
+            (keep, None) => match vault.prune(keep as usize, &manifest.id, &losses).await {
                 Ok(removed) => (removed, None),
                 Err(why) => (0, Some(format!("old backups could not be deleted: {why}"))),
             },

@@ -31,9 +31,7 @@ use datafusion::prelude::{SQLOptions, SessionConfig};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{
-    EXIT_OVERRUN, NoteUncounted, Setup, SqlStatement, Table, UncountedTime,
-};
+use tallymesh_protocol::sql::{EXIT_OVERRUN, NoteUncounted, Setup, SqlStatement, Table};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -101,7 +99,7 @@ struct Planned {
     scans: Arc<Scans>,
     names: Arc<Names>,
     shape: postgres::Shape,
-    uncounted: Vec<UncountedTime>,
+    uncounted: Option<NoteUncounted>,
 }
 
 fn config() -> SessionConfig {
@@ -345,9 +343,10 @@ impl Engine {
         let until = Instant::now() + Duration::from_millis(asked.time_ms);
         let asked = Arc::new(asked);
         let mut planned = self.clone().plan_in_time(asked.clone()).await?;
-        if planned.output == Output::Rows && !planned.uncounted.is_empty() {
-            let times = std::mem::take(&mut planned.uncounted);
-            self.node.note_uncounted(&NoteUncounted { number: asked.number, times }).await?;
+        if planned.output == Output::Rows
+            && let Some(note) = planned.uncounted.take()
+        {
+            self.node.note_uncounted(&note).await?;
         }
         let names = planned.names.clone();
         let answered = async {

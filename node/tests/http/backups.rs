@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::MetaCommand;
+use tallymesh_cluster::meta::losses::Loss;
 use tallymesh_node::backup::manifest::Manifest;
 use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::restore::{Restored, restore};
@@ -483,4 +485,29 @@ async fn a_place_that_cannot_be_used_is_reported_before_the_first_backup() {
     node.restart_with(|config| config.backup.url = format!("{}/backups", config.node.data_dir))
         .await;
     warns(&node, "would be lost with it").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_backup_before_a_loss_stays_until_that_is_dismissed() {
+    let (backups, node) = (tempfile::tempdir().expect("a directory"), TestNode::start().await);
+    let (url, by) = (backups.path().display().to_string(), Default::default());
+    let after_backup = async |keep: u32| -> Vec<String> {
+        back_up(&node, json!({"url": url, "keep": keep})).await;
+        let listed = list(&Place::open(&url).expect("opens")).await.expect("lists");
+        listed.into_iter().map(|backup| backup.id).collect()
+    };
+    after_backup(0).await;
+    let before = after_backup(0).await;
+    let app = node.node().app();
+    let survivor = *app.router.agreed().state().members.keys().next().expect("a member");
+    let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
+    app.router.decide(recover).await.expect("a new epoch");
+    // Times do not decide it: a backup may begin before a recovery, and copy shards after it.
+    let loss = Loss { at_ms: app.now_ms() + DAY_MS, shards: [(0, None)].into() };
+    app.router.decide(loss.record(1, &by)).await.expect("recorded");
+    after_backup(0).await;
+    let after = after_backup(1).await;
+    assert!(after.len() == 2 && after.contains(&before[1]), "{before:?}, then {after:?}");
+    app.router.decide(Loss::dismiss(1, &by, 0)).await.expect("dismissed");
+    assert_eq!(after_backup(1).await.len(), 1);
 }

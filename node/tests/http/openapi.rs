@@ -24,8 +24,9 @@ const OF_INCIDENTS: [&str; 1] = ["/v1/incidents/{id}/cause"];
 const OF_KEYS: [&str; 2] = ["/v1/keys/{id}", "/v1/keys/{id}/rotate"];
 /// Needs the SQL program; tested in `read/sql.rs`.
 const OF_SQL: [&str; 2] = ["/v1/sql", "/v1/sql/schema"];
-/// A single node cannot move shards.
-const OF_FLEETS: [&str; 5] = [
+/// A single node cannot move or recover shards.
+const OF_FLEETS: [&str; 6] = [
+    "/v1/cluster/losses/{id}",
     "/v1/cluster/drain",
     "/v1/cluster/move",
     "/v1/cluster/rebalance",
@@ -192,6 +193,8 @@ async fn answers_are_as_the_document_says() {
         (Method::POST, "/v1/cluster/rebalance".into(), Some("{}".into()), 400),
         (Method::POST, "/v1/cluster/remove".into(), Some("{\"node\":\"n1\"}".into()), 400),
         (Method::POST, "/v1/cluster/recover".into(), Some("{}".into()), 400),
+        (Method::GET, "/v1/cluster/losses".into(), None, 200),
+        (Method::DELETE, "/v1/cluster/losses/1".into(), None, 404),
         (Method::GET, "/v1/settings".into(), None, 200),
         (Method::PUT, "/v1/settings".into(), Some("{\"set\":{\"replication\":3}}".into()), 422),
         (

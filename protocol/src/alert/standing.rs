@@ -249,10 +249,14 @@ impl Standing {
         UncountedLook { metric, ends, .. }: &UncountedLook,
         since_ms: i64,
     ) {
-        let why = format!(
-            "`{metric}` lacks events that arrived before it was defined; to count those that are \
-             kept: tallymesh replay --metric {metric}"
-        );
+        let why = match metric {
+            Some(metric) => format!(
+                "`{metric}` lacks events that arrived before it was defined; to count those that \
+                 are kept: tallymesh replay --metric {metric}"
+            ),
+            None => "events may be missing, because nodes were lost: tallymesh cluster losses"
+                .to_owned(),
+        };
         if let Some(Incident { unknown: Some(said), .. }) = &mut self.open {
             said.clone_from(&why);
         }

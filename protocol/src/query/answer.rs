@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -256,6 +257,11 @@ pub struct Receipt {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub uncounted: Vec<Uncounted>,
+    /// The time in which events may be missing, because nodes were lost for good
+    /// (`/v1/cluster/losses`). Absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub lost: Option<Lost>,
     /// Event time up to which all on-time events have been counted. It never moves backwards. Null
     /// if no event has ever arrived.
     #[schema(required, format = DateTime)]
@@ -338,6 +344,39 @@ impl Uncounted {
     }
 }
 
+/// A time in which acknowledged events may be missing, because nodes were lost for good.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Lost {
+    /// Start of the first such time.
+    #[schema(format = DateTime)]
+    pub from: String,
+    /// End of the last such time.
+    #[schema(format = DateTime)]
+    pub to: String,
+}
+
+impl Lost {
+    /// The span of some times in UTC milliseconds. `None` if they are all empty.
+    pub fn spanning(times: impl Iterator<Item = Range<i64>>) -> Option<Self> {
+        let all = times
+            .filter(|time| !time.is_empty())
+            .reduce(|all, time| all.start.min(time.start)..all.end.max(time.end))?;
+        Some(Self { from: rfc3339(all.start), to: rfc3339(all.end) })
+    }
+
+    /// A sentence for those who do not see the receipt.
+    pub fn warning(&self) -> String {
+        let Self { from, to } = self;
+        // In SQL's receipts, a loss of all time begins in 1970.
+        let time = if *from == rfc3339(0) {
+            format!("before {to}")
+        } else {
+            format!("from {from} to {to}")
+        };
+        format!("events {time} may be missing, because nodes were lost: tallymesh cluster losses")
+    }
+}
+
 impl Receipt {
     /// Whether every shard answered and could read all its files. If not, the same query may give
     /// more later, and the values must not be combined with those of another answer.
@@ -358,6 +397,7 @@ impl Receipt {
         let uncounted: BTreeSet<_> = self.uncounted.into_iter().chain(second.uncounted).collect();
         Self {
             uncounted: uncounted.into_iter().collect(),
+            lost: self.lost.or(second.lost),
             complete: self.complete && second.complete,
             lacks_only_gaps: false,
             rounded: self.rounded || second.rounded,

@@ -17,7 +17,7 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::ad_hoc::events_behind;
-use super::answer::{ShardsAnswered, incomplete};
+use super::answer::{Lost, ShardsAnswered, incomplete};
 use super::request::{MetricQuery, Partial, QueryParams, TimeRange, put};
 use crate::definition::DefinitionSet;
 use crate::error::{ErrorCode, Problem, nearest};
@@ -262,6 +262,11 @@ pub struct EventsReceipt {
     /// for `retention.raw`. Null if none are missing.
     #[schema(required, format = DateTime)]
     pub kept_since: Option<String>,
+    /// The time in which events may be missing, because nodes were lost for good
+    /// (`/v1/cluster/losses`). Absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub lost: Option<Lost>,
     /// Amount of data that was read, in bytes.
     pub scanned_bytes: u64,
     /// Where the events were read from: `raw` for the shards, `files` for history files.
@@ -403,7 +408,7 @@ impl ShardEventsQuery {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreparedEvents {
     pub asked: ShardEventsQuery,
-    range: TimeRange,
+    pub range: TimeRange,
     fingerprint: u64,
     pub partial: Partial,
     /// The event name, if exactly one is requested by that name.
@@ -478,6 +483,7 @@ impl PreparedEvents {
                 shards: ShardsAnswered { asked: shards, answered },
                 searched_to: next.filter(|_| !is_full).map(|place| rfc3339(place.time_ms)),
                 kept_since: kept_since_ms.map(rfc3339),
+                lost: None,
                 scanned_bytes,
                 sources: [Some("raw"), has_read_files.then_some("files")]
                     .into_iter()

@@ -9,6 +9,7 @@ pub mod deleted;
 pub mod text;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -140,6 +141,9 @@ pub struct SqlStatement {
     /// What the tenant's metrics have not counted, ordered by metric and time.
     #[serde(default)]
     pub uncounted: Vec<UncountedTime>,
+    /// Event times of which recoveries may have lost events, UTC milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<Range<i64>>,
     /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
     #[serde(default)]
     pub client: Option<PgClient>,
@@ -164,12 +168,13 @@ pub struct UncountedTime {
     pub to_ms: i64,
 }
 
-/// Tells the node which of [`SqlStatement::uncounted`] belong in the receipt, in the same order.
-/// The answer is empty.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Tells the node which of [`SqlStatement::uncounted`] and [`SqlStatement::lost`] belong in the
+/// receipt, in the same order. The answer is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoteUncounted {
     pub number: u64,
     pub times: Vec<UncountedTime>,
+    pub lost: Vec<Range<i64>>,
 }
 
 /// The part of a plan that runs on a node with the data: a partial aggregate, with the filters and

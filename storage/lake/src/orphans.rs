@@ -33,6 +33,16 @@ pub const ORPHANS_MAX: usize = 100_000;
 pub struct Orphans {
     /// When each file was first seen without a reference, UTC milliseconds.
     since_ms: BTreeMap<String, i64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    spared: Option<Spared>,
+}
+
+/// The files that a shard did not refer to after it had lost data. They may be the last copy of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Spared {
+    /// The id of the loss. Later ones have higher ids.
+    loss: u32,
+    names: BTreeSet<String>,
 }
 
 impl Orphans {
@@ -50,9 +60,22 @@ impl Orphans {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
+    /// Whether the list was made without knowledge of the shard's latest `loss`. Then it may name
+    /// files that have to be spared.
+    pub fn predates(&self, loss: Option<u32>) -> bool {
+        self.spared.as_ref().map(|spared| spared.loss) < loss
+    }
+
     /// The list after a sweep that found these orphans. All other files are gone, or needed again.
+    /// What the first sweep after a `loss` finds is spared for as long as the shard has any loss.
     #[must_use]
-    pub fn after_sweep(&self, found: Vec<String>, now_ms: i64) -> Self {
+    pub fn after_sweep(&self, mut found: Vec<String>, loss: Option<u32>, now_ms: i64) -> Self {
+        if self.predates(loss) {
+            let spared = loss.map(|loss| Spared { loss, names: found.into_iter().collect() });
+            return Self { since_ms: BTreeMap::new(), spared };
+        }
+        let spared = loss.and_then(|_| self.spared.clone());
+        found.retain(|name| spared.as_ref().is_none_or(|spared| !spared.names.contains(name)));
         let since = |name: String| {
             // A time in the future comes from a node with a wrong clock.
             let since_ms = self.since_ms.get(&name).map_or(now_ms, |at_ms| now_ms.min(*at_ms));
@@ -61,7 +84,7 @@ impl Orphans {
         let mut all: Vec<(String, i64)> = found.into_iter().map(since).collect();
         // The oldest stay, so that new orphans cannot keep them from being deleted.
         all.sort_by_key(|(_, since_ms)| *since_ms);
-        Self { since_ms: all.into_iter().take(ORPHANS_MAX).collect() }
+        Self { since_ms: all.into_iter().take(ORPHANS_MAX).collect(), spared }
     }
 
     /// The files that have been orphans for `grace_ms`, oldest first.
@@ -203,7 +226,7 @@ mod tests {
     /// Sweeps like a new process, which has only the stored list.
     fn sweep(before: &Orphans, found: &[&str], now_ms: i64) -> Orphans {
         let found = found.iter().map(|name| (*name).to_owned()).collect();
-        Orphans::from_json(&before.to_json()).after_sweep(found, now_ms)
+        Orphans::from_json(&before.to_json()).after_sweep(found, None, now_ms)
     }
 
     #[test]
@@ -215,6 +238,22 @@ mod tests {
         assert_eq!(third.due(GRACE_MS + 19, GRACE_MS), ["a"]);
         assert_eq!(third.due(GRACE_MS + 20, GRACE_MS), ["a", "b"]);
         assert_eq!(sweep(&third, &[], 2 * GRACE_MS).due(2 * GRACE_MS, GRACE_MS), [""; 0]);
+    }
+
+    #[test]
+    fn files_from_before_a_loss_are_spared_until_no_loss_is_left() {
+        let mut orphans = sweep(&Orphans::default(), &["a"], 0);
+        for (found, loss, due) in [
+            ("ab", Some(1), ""),
+            ("abc", Some(1), "c"),
+            ("abcd", Some(2), ""),
+            ("abcde", Some(1), "e"),
+            ("abcde", None, "abcde"),
+        ] {
+            let names = found.chars().map(String::from).collect();
+            orphans = Orphans::from_json(&orphans.to_json()).after_sweep(names, loss, 0);
+            assert_eq!(orphans.due(GRACE_MS, GRACE_MS).concat(), due, "{found} with {loss:?}");
+        }
     }
 
     #[test]
@@ -328,7 +367,7 @@ mod tests {
     fn many_new_orphans_do_not_displace_an_old_one() {
         let before = sweep(&Orphans::default(), &["z"], 0);
         let found = (0..ORPHANS_MAX).map(|n| n.to_string()).chain(["z".to_owned()]).collect();
-        let after = before.after_sweep(found, GRACE_MS);
+        let after = before.after_sweep(found, None, GRACE_MS);
         assert_eq!(
             (after.since_ms.len(), after.due(GRACE_MS, GRACE_MS)),
             (ORPHANS_MAX, vec!["z".into()])

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_replica::raft::RaftReplica;
 
 use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
@@ -16,6 +17,7 @@ use crate::messages::{Ask, LastLog};
 use crate::meta::MetaCommand;
 use crate::meta::audit::{Author, with_audit_entry};
 use crate::meta::group::META;
+use crate::meta::losses::Loss;
 
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,8 +40,7 @@ pub struct ShardLoss {
     /// Additional events that the shard's last leader had counted. `None` if this node has not
     /// heard from that leader since it started.
     pub missing: Option<u64>,
-    /// This node's copy is complete up to this time, in UTC milliseconds. `None` if no data can be
-    /// missing, or if all of it is.
+    /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy.
     pub as_of_ms: Option<i64>,
 }
 
@@ -57,6 +58,18 @@ pub struct Recovery {
 impl Recovery {
     fn with(&self, fate: &Fate) -> Vec<u16> {
         self.shards.iter().filter(|shard| shard.fate == *fate).map(|shard| shard.shard).collect()
+    }
+
+    /// The [`Loss::shards`] of this recovery. Events may arrive `lateness_ms` after their time.
+    fn lacking(&self, give_up: bool, lateness_ms: u64) -> BTreeMap<u16, Option<i64>> {
+        let since = |shard: &ShardLoss| match shard.fate {
+            Fate::Here => {
+                Some((shard.shard, Some(shard.as_of_ms?.saturating_sub_unsigned(lateness_ms))))
+            }
+            Fate::Lost => give_up.then_some((shard.shard, None)),
+            Fate::There(_) => None,
+        };
+        self.shards.iter().filter_map(since).collect()
     }
 }
 
@@ -130,7 +143,8 @@ impl Cluster {
                 (None, true) => Fate::Lost,
             };
             let events = here.map_or(0, |(events, _)| events);
-            // If this node led the shard, it has everything that was acknowledged.
+            // If this node led the shard, it knows of nothing that it lacks. The others may still
+            // have chosen another leader while it was cut off or down.
             let led =
                 self.replica(id).is_some_and(|replica| replica.leadership().leader == Some(me));
             let heard = self.inner.leaders.last_of(shard.shard);
@@ -140,11 +154,10 @@ impl Cluster {
             // The copy is complete up to the last heartbeat in which the leader reported the same
             // number of events, or else up to the last timestamp in this node's log.
             let heard_ms = heard
-                .filter(|_| missing == Some(0))
+                .filter(|_| !led && missing == Some(0))
                 .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
-            let as_of_ms = here
-                .filter(|_| !led)
-                .map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
+            let as_of_ms =
+                here.map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
             ShardLoss { shard: shard.shard, fate, events, missing, as_of_ms }
         });
         let recovery = Recovery { lost, metadata, shards: shards.collect() };
@@ -186,6 +199,7 @@ impl Cluster {
             .map_err(AdminError)?;
         // Keeps replicas from being opened or closed during the recovery.
         let _changing = self.local().lock_replicas().await;
+        let epoch = self.state().epoch;
         let address = self.inner.options.advertise.clone();
         tracing::warn!(
             lost = ?recovery.lost,
@@ -203,6 +217,10 @@ impl Cluster {
             }
             _ => self.propose(command, PROPOSE_TIMEOUT).await.map_err(AdminError)?,
         }
+        // Before the shards continue, or they would answer and sweep as if nothing were missing.
+        self.record_loss(by, &recovery, give_up, epoch).await.map_err(|why| {
+            AdminError(format!("the loss is not recorded yet: {why}; run the recovery again"))
+        })?;
         for shard in recovery.with(&Fate::Here).into_iter().chain(abandoned) {
             let forced = self
                 .local()
@@ -214,12 +232,35 @@ impl Cluster {
                 ))
             })?;
         }
+        Ok(recovery)
+    }
+
+    /// Waits for the end of the epoch `before`, and records what the recovery may lose.
+    async fn record_loss(
+        &self,
+        by: &Author,
+        recovery: &Recovery,
+        give_up: bool,
+        before: u32,
+    ) -> Result<(), String> {
+        let meta = self.meta().ok_or("this node has no metadata")?;
         // After its membership is forced, the metadata group takes a moment to elect a leader and
         // apply the command.
-        if let Some(meta) = self.meta() {
-            meta.has_heard(|state| !state.present().any(|(member, _)| lost.contains(&member)))
-                .await;
+        meta.has_heard(|state| state.epoch > before).await;
+        let state = self.state();
+        let lateness_ms = state.settings.as_ref().map_or(0, |settings| settings.lateness_ms);
+        let shards = recovery.lacking(give_up, lateness_ms);
+        if shards.is_empty() {
+            return Ok(());
         }
-        Ok(recovery)
+        if !state.all_read(FORMAT_DOCUMENTS) {
+            tracing::error!("a node is too old to record the loss: answers will not tell of it");
+            return Ok(());
+        }
+        let id = state.epoch.max(before + 1);
+        let loss = Loss { at_ms: self.inner.clock.wall_ms(), shards };
+        self.propose(loss.record(id, by), PROPOSE_TIMEOUT).await?;
+        meta.has_heard(|state| state.losses().contains_key(&id)).await;
+        Ok(())
     }
 }

@@ -180,6 +180,11 @@ impl Http {
         self.read(self.client.put(node.url(path)).json(body).timeout(time_max)).await
     }
 
+    /// `DELETE` of an admin path.
+    pub async fn delete(&self, node: &Node, path: &str, time_max: Duration) -> HttpOutcome {
+        self.read(self.client.delete(node.url(path)).timeout(time_max)).await
+    }
+
     async fn read(&self, request: reqwest::RequestBuilder) -> HttpOutcome {
         let answer = match request.send().await {
             Ok(answer) => answer,

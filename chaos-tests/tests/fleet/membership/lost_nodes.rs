@@ -79,6 +79,23 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
     }
     test.fleet.all_ready(PATIENCE).await?;
     may_lose(&test, 2, 1).await?;
+    // The survivor cannot know that the others acknowledged nothing more. New nodes learn of that.
+    let (http, nodes) = (&test.fleet.http, &test.fleet.nodes);
+    let losses = http.get_ok(&nodes[2], "/v1/cluster/losses", &[]).await?;
+    ensure!(losses["data"][0]["shards"] == json!([0, 1, 2, 3]), "{losses}");
+    let counted = http.get_ok(&nodes[2], "/v1/query", &[("metric", "*"), ("range", "1d")]).await?;
+    ensure!(counted["receipt"]["complete"] == false, "{counted}");
+    ensure!(counted["receipt"]["lost"]["from"] == losses["data"][0]["from"], "{counted}");
+    let dismissed = test.fleet.until("the loss is dismissed", PATIENCE, async || {
+        for node in nodes {
+            let outcome = http.delete(node, "/v1/cluster/losses/1", PATIENCE).await;
+            if !matches!(outcome, HttpOutcome::Problem(404, _)) {
+                return Err(format!("{outcome:?}"));
+            }
+        }
+        Ok(())
+    });
+    dismissed.await?;
     test.settle_and_compare().await
 }
 

@@ -29,6 +29,7 @@ export const eventsSchema = z.object({
     to: z.string(),
     searched_to: z.string().nullable(),
     kept_since: z.string().nullable(),
+    lost: z.object({ from: z.string(), to: z.string() }).optional(),
   }),
 });
 export type EventsPage = z.infer<typeof eventsSchema>;

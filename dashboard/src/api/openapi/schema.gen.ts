@@ -917,6 +917,49 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/cluster/losses": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List losses
+         * @description A recovery may lose acknowledged events. Receipts for their time say so, and the history files
+         *     and the last backup that may hold them are not deleted.
+         */
+        get: operations["list_losses"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster/losses/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /**
+         * Dismiss a loss
+         * @description Use this once the missing events have been sent again. Results for that time count as complete
+         *     again, and the history files and the backup that were kept for this loss are deleted. This
+         *     cannot be undone.
+         */
+        delete: operations["dismiss_loss"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/cluster/move": {
         parameters: {
             query?: never;
@@ -3860,6 +3903,11 @@ export interface components {
              */
             kept_since: string | null;
             /**
+             * @description The time in which events may be missing, because nodes were lost for good
+             *     (`/v1/cluster/losses`). Absent if there is none.
+             */
+            lost?: components["schemas"]["Lost"];
+            /**
              * Format: int64
              * @description Amount of data that was read, in bytes.
              */
@@ -4428,6 +4476,24 @@ export interface components {
             event: string;
             /** @description Position in the stream. A client that reconnects sends it as `Last-Event-ID`. */
             id: string;
+        };
+        /** @description The losses that nobody has dismissed. */
+        Losses: {
+            /** @description The losses, oldest first. */
+            data: components["schemas"]["RecordedLoss"][];
+        };
+        /** @description A time in which acknowledged events may be missing, because nodes were lost for good. */
+        Lost: {
+            /**
+             * Format: date-time
+             * @description Start of the first such time.
+             */
+            from: string;
+            /**
+             * Format: date-time
+             * @description End of the last such time.
+             */
+            to: string;
         };
         /** @description A file that is permanently lost. */
         LostFile: {
@@ -5297,6 +5363,11 @@ export interface components {
             grain: components["schemas"]["Grain"];
             late_open: components["schemas"]["LateOpen"] | null;
             /**
+             * @description The time in which events may be missing, because nodes were lost for good
+             *     (`/v1/cluster/losses`). Absent if there is none.
+             */
+            lost?: components["schemas"]["Lost"];
+            /**
              * Format: double
              * @description Share of the events in this result, or possibly missing from it, whose dimension values or
              *     names were not stored because they exceeded the cardinality budget. In a grouped result,
@@ -5352,6 +5423,26 @@ export interface components {
              */
             watermark: string | null;
         };
+        /** @description What one recovery may have lost. */
+        RecordedLoss: {
+            /**
+             * Format: date-time
+             * @description Time from which events may be missing. Null if a shard has lost all its events.
+             */
+            from: string | null;
+            /**
+             * Format: int32
+             * @description Identifies the loss.
+             */
+            id: number;
+            /** @description Shards that may lack events. */
+            shards: number[];
+            /**
+             * Format: date-time
+             * @description Time of the recovery.
+             */
+            to: string;
+        };
         /** @description What was recovered, or would be recovered in a dry run. */
         Recovered: {
             /** @description Whether this was a dry run, which changes nothing. */
@@ -5372,8 +5463,7 @@ export interface components {
         RecoveredShard: {
             /**
              * Format: date-time
-             * @description Time up to which this node's replica is known to be complete. Null if this node was the
-             *     leader, so nothing can be missing, or if it has no replica.
+             * @description Time up to which this node's replica is known to be complete. Null if it has no replica.
              */
             as_of: string | null;
             /**
@@ -6033,10 +6123,11 @@ export interface components {
             is_truncated: boolean;
             /** @description What the result covers. */
             receipt: {
-                /** @description Whether the result includes every write acknowledged before the request, and nothing is `uncounted`. */
+                /** @description Whether the result includes every write acknowledged before the request, and nothing is `uncounted` or `lost`. */
                 complete: boolean;
                 /** @description Tables for which the metric engine computed the result, so that no file had to be read. */
                 counted: string[];
+                lost?: components["schemas"]["Lost"];
                 shards: components["schemas"]["ShardsAnswered"];
                 /** @description Tables that were read. */
                 sources: string[];
@@ -14654,6 +14745,304 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"] & {
                         /** @enum {string} */
                         code?: "bad_parameter";
+                    };
+                };
+            };
+            /** @description `overloaded`: the node is busy. `rate_limited`: this client exceeds its limit. */
+            429: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "overloaded" | "rate_limited";
+                    };
+                };
+            };
+            /** @description The headers are larger than 256 KiB. The response has no body. */
+            431: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `internal`: internal error. */
+            500: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "internal";
+                    };
+                };
+            };
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. */
+            503: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "partly_durable" | "shard_unavailable" | "shutting_down" | "storage_failed";
+                    };
+                };
+            };
+            /** @description `disk_full`: the disk is nearly full. */
+            507: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "disk_full";
+                    };
+                };
+            };
+        };
+    };
+    list_losses: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description All losses. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Losses"];
+                };
+            };
+            /** @description `bad_request`: the request cannot be understood. */
+            400: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_request";
+                    };
+                };
+            };
+            /** @description `unauthorized`: this needs a key. */
+            401: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "unauthorized";
+                    };
+                };
+            };
+            /** @description `forbidden`: permission denied. */
+            403: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "forbidden";
+                    };
+                };
+            };
+            /** @description The URL is longer than 64 KiB. The response has no body. */
+            414: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `overloaded`: the node is busy. `rate_limited`: this client exceeds its limit. */
+            429: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "overloaded" | "rate_limited";
+                    };
+                };
+            };
+            /** @description The headers are larger than 256 KiB. The response has no body. */
+            431: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `internal`: internal error. */
+            500: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "internal";
+                    };
+                };
+            };
+        };
+    };
+    dismiss_loss: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Id of the loss. */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The dismissed loss. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RecordedLoss"];
+                };
+            };
+            /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */
+            400: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_json" | "bad_request" | "empty_body";
+                    };
+                };
+            };
+            /** @description `unauthorized`: this needs a key. */
+            401: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "unauthorized";
+                    };
+                };
+            };
+            /** @description `forbidden`: permission denied. */
+            403: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "forbidden";
+                    };
+                };
+            };
+            /** @description `not_found`: not found. */
+            404: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "not_found";
+                    };
+                };
+            };
+            /** @description `request_timeout`: the request did not arrive in time. */
+            408: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "request_timeout";
+                    };
+                };
+            };
+            /** @description `conflict`: another request changed it first. */
+            412: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "conflict";
+                    };
+                };
+            };
+            /** @description `body_too_large`: the body is too large. */
+            413: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "body_too_large";
+                    };
+                };
+            };
+            /** @description The URL is longer than 64 KiB. The response has no body. */
+            414: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `bad_parameter`: a parameter is not valid. `bad_range`: the time range is not valid. */
+            422: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_parameter" | "bad_range";
                     };
                 };
             };

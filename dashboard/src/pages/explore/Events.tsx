@@ -3,6 +3,7 @@ import { X } from "lucide-react";
 import { type EventRecord, events, named } from "../../api/events/events";
 import { merged, useNewEvents } from "../../api/events/useNewEvents";
 import { clock, moment } from "../../lib/format";
+import { LostNote } from "../../panels/LostNote";
 import { Panel } from "../../panels/Panel";
 import { Failed, Skeleton } from "../../panels/states";
 import { useView } from "../../search/useView";
@@ -129,6 +130,7 @@ export function Events({
                 : "Show older ones"}
             </button>
           ) : null}
+          <LostNote lost={receipt?.lost} tz={tz} />
           {receipt?.kept_since && receipt.kept_since > receipt.from ? (
             <p className="mt-2 text-xs text-warn">
               Of events that arrived before {moment(Date.parse(receipt.kept_since), tz)} not all are

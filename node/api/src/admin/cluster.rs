@@ -1,6 +1,7 @@
 //! `/v1/cluster`: nodes, shards, replicas and actors, and operations on them.
 
 mod actors;
+mod losses;
 mod moves;
 mod recovery;
 mod view;
@@ -20,4 +21,6 @@ pub fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(moves::rebalance))
         .routes(routes!(moves::remove))
         .routes(routes!(recovery::recover))
+        .routes(routes!(losses::list))
+        .routes(routes!(losses::dismiss))
 }

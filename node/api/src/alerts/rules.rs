@@ -139,8 +139,8 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
     } else {
         None
     };
-    let (unknown, young, uncounted) =
-        tried.map(|tried| (tried.unknown, tried.young, tried.uncounted)).unwrap_or_default();
+    let (unknown, young, warning) =
+        tried.map(|tried| (tried.unknown, tried.young, tried.warning)).unwrap_or_default();
     let unknown = unknown.map(|problem| {
         let guess = problem
             .did_you_mean
@@ -156,7 +156,7 @@ async fn check(app: &App, caller: &Caller, wanted: &Rule) -> Result<Vec<String>,
         let from = young.until_ms.map_or_else(|| "then".to_owned(), rfc3339);
         format!("it needs {} of history to compare with, and is judged from {from} on", young.needs)
     });
-    Ok(unknown.into_iter().chain(young).chain(uncounted).chain(nobody).collect())
+    Ok(unknown.into_iter().chain(young).chain(warning).chain(nobody).collect())
 }
 
 /// Delete an alert rule

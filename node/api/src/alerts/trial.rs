@@ -130,7 +130,7 @@ async fn test(
             .unknown
             .into_iter()
             .map(|problem| problem.detail)
-            .chain(tried.uncounted)
+            .chain(tried.warning)
             .collect(),
         young: tried.young.map(|young| Young {
             needs: young.needs.to_owned(),

@@ -497,7 +497,7 @@ fn sql_answer() -> Value {
                         "type": "boolean",
                         "description":
                             "Whether the result includes every write acknowledged before the \
-                             request, and nothing is `uncounted`."
+                             request, and nothing is `uncounted` or `lost`."
                     },
                     "shards": {"$ref": "#/components/schemas/ShardsAnswered"},
                     "watermark": {
@@ -517,6 +517,7 @@ fn sql_answer() -> Value {
                         "description": "Tables for which the metric engine computed the result, so \
                             that no file had to be read."
                     },
+                    "lost": component("Lost"),
                     "uncounted": {
                         "type": "array",
                         "items": component("Uncounted"),

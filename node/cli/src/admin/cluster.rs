@@ -3,6 +3,7 @@
 mod actors;
 mod certs;
 mod history;
+mod losses;
 mod lost_nodes;
 mod moves;
 mod picture;
@@ -61,6 +62,8 @@ enum Action {
     Remove(lost_nodes::RemoveArgs),
     /// Recover from losing a majority of replicas (last resort)
     Recover(lost_nodes::RecoverArgs),
+    /// List or dismiss what recoveries may have lost
+    Losses(losses::LossesArgs),
     /// Create a private CA, a certificate for each node, and a cookie
     Certs(certs::CertsArgs),
 }
@@ -76,6 +79,7 @@ pub async fn run(args: ClusterArgs) -> Result<(), CliError> {
         Action::Settings(args) => settings::run(args).await,
         Action::Remove(args) => lost_nodes::remove(args).await,
         Action::Recover(args) => lost_nodes::recover(args).await,
+        Action::Losses(args) => losses::run(args).await,
         Action::Certs(args) => certs::run(args),
     }
 }

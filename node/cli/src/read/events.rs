@@ -261,6 +261,7 @@ fn footer(shown: u64, has_more: bool, receipt: &EventsReceipt) -> String {
             "some events that arrived before {since} are no longer kept (retention.raw)"
         ));
     }
+    parts.extend(receipt.lost.as_ref().map(|lost| format!("INCOMPLETE: {}", lost.warning())));
     parts.join(" · ")
 }
 
@@ -297,6 +298,7 @@ mod tests {
     fn the_last_line_says_what_is_missing() {
         let receipt = EventsReceipt {
             complete: true,
+            lost: None,
             from: "2026-01-02T00:00:00Z".to_owned(),
             to: "2026-01-03T00:00:00Z".to_owned(),
             shards: ShardsAnswered { asked: 4, answered: 4 },

@@ -393,6 +393,7 @@ fn footer(receipt: &Receipt) -> String {
         (false, true) if !receipt.archived.is_empty() => {
             "INCOMPLETE: files are archived".to_owned()
         }
+        (false, true) if receipt.lost.is_some() => "INCOMPLETE: nodes were lost".to_owned(),
         (false, true) if !receipt.uncounted.is_empty() => {
             "INCOMPLETE: events arrived before the metric was defined".to_owned()
         }
@@ -438,7 +439,8 @@ fn footer(receipt: &Receipt) -> String {
     let uncounted = receipt.uncounted.iter().map(|Uncounted { metric, from, to, backfill }| {
         format!("\n`{metric}` lacks events from {from} to {to}; to count those kept: {backfill}")
     });
-    std::iter::once(parts.join(" · ")).chain(gaps).chain(uncounted).collect()
+    let lost = receipt.lost.iter().map(|lost| format!("\n{}", lost.warning()));
+    std::iter::once(parts.join(" · ")).chain(gaps).chain(uncounted).chain(lost).collect()
 }
 
 #[cfg(test)]
@@ -538,6 +540,7 @@ mod tests {
             grain: "1h".to_owned(),
             archived: Vec::new(),
             uncounted: Vec::new(),
+            lost: None,
             cache_age_ms: None,
             took_ms: 2,
         };

@@ -140,6 +140,9 @@ fn print_warnings(rows: &Rows) {
     for uncounted in &rows.receipt.uncounted {
         eprintln!("warning: {}", uncounted.warning());
     }
+    if let Some(lost) = &rows.receipt.lost {
+        eprintln!("warning: {}", lost.warning());
+    }
 }
 
 #[cfg(test)]

@@ -71,10 +71,10 @@ pub struct Found {
     pub batch: Batch,
     /// Set if no such event was ever seen. The problem lists the most similar names.
     pub unknown: Option<Problem>,
-    /// A warning, if a metric was read for a time before its definition, or has events whose
-    /// dimensions it could not keep.
-    pub uncounted: Option<String>,
-    /// Set if the events that the last minute needs have expired.
+    /// Says why the values may lack events: these came before their metric was defined, were lost
+    /// with nodes, or have dimensions that could not be kept.
+    pub warning: Option<String>,
+    /// Set if the events that the last minute needs have expired, or were lost.
     pub expired: Option<Problem>,
 }
 
@@ -116,7 +116,7 @@ pub async fn read(
         now_ms,
         merges_left: ALERT_MERGES_MAX,
         unknown: None,
-        uncounted: None,
+        warning: None,
     };
     let (figures, mut each) = (terms.query.figures(), Vec::new());
     for figure in &figures {
@@ -143,23 +143,26 @@ pub async fn read(
         queries.iter().map(move |query| (query.metric.as_str(), at, *look))
     });
     let batch = minutes.batch(series, uncounted(run, &before, reads));
-    Ok(Found { batch, unknown: reader.unknown, uncounted: reader.uncounted, expired: None })
+    Ok(Found { batch, unknown: reader.unknown, warning: reader.warning, expired: None })
 }
 
-/// Finds the minutes for which time ranges (metric, position, range) read uncounted time. The states
-/// from `before` and after the reading both count, because a replay may have ended in between, or a
-/// definition may have taken the name of an event.
+/// Finds the minutes for which time ranges (metric, position, range) read uncounted or lost time.
+/// The states from `before` and after the reading both count, because a replay may have ended in
+/// between, or a definition may have taken the name of an event.
 fn uncounted<'a>(
     run: &Run,
     before: &Agreed,
     reads: impl Iterator<Item = (&'a str, usize, Look)>,
 ) -> Vec<UncountedLook> {
     let (after, tenant, mut found) = (run.service().agreed(), &run.caller().tenant, Vec::new());
+    let losses = after.state().losses();
     for (metric, at, look) in reads {
+        let lost = losses.values().map(|loss| look.ends_that_read(&loss.times()));
+        found.extend(lost.map(|ends| UncountedLook { metric: None, look: at, ends }));
         let before = before.state().uncounted.of(tenant, metric);
         let missed = before.or_else(|| after.state().uncounted.of(tenant, metric));
         found.extend(missed.iter().flat_map(|missed| &missed.times).map(|times| UncountedLook {
-            metric: metric.to_owned(),
+            metric: Some(metric.to_owned()),
             look: at,
             ends: look.ends_that_read(times),
         }));
@@ -233,7 +236,7 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     let batch = minutes.batch(series, uncounted(run, &before, reads));
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
-    Ok(Found { batch, unknown, uncounted: None, expired: None })
+    Ok(Found { batch, unknown, warning: None, expired: None })
 }
 
 struct Reader<'a> {
@@ -246,7 +249,7 @@ struct Reader<'a> {
     merges_left: usize,
     /// Set if some metric is unknown. The problem lists the most similar names.
     unknown: Option<Problem>,
-    uncounted: Option<String>,
+    warning: Option<String>,
 }
 
 impl Reader<'_> {
@@ -318,9 +321,9 @@ impl Reader<'_> {
                 "some of the data for this rule was deleted to free disk space",
             ));
         }
-        self.uncounted = self.uncounted.take().or_else(|| self.run.uncounted_warning(&prepared));
+        self.warning = self.warning.take().or_else(|| self.run.warnings(&prepared).pop());
         if gathered.merged().other_share() > 0.0 {
-            self.uncounted.get_or_insert_with(|| {
+            self.warning.get_or_insert_with(|| {
                 format!(
                     "some events of `{}` were beyond its budget and count as `{OTHER}`, so the \
                      rule misses them in its filters and groups: raise the budget",

@@ -32,7 +32,7 @@ pub struct Trial {
     /// Set if no event of this name was ever seen.
     pub unknown: Option<Problem>,
     /// A warning, if a metric was read for a time before its definition.
-    pub uncounted: Option<String>,
+    pub warning: Option<String>,
     /// Set if there is too little history to evaluate the rule.
     pub young: Option<Young>,
 }
@@ -85,7 +85,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
             let mut chart = Chart { from_ms, step_ms, steps, lines: BTreeMap::new() };
             let mut watch = Watch::resume(&terms, Standing::new("trial")).from_first_event();
             let (mut incidents, mut messages) = (Vec::new(), 0);
-            let (mut unknown, mut uncounted) = (None, None);
+            let (mut unknown, mut warning) = (None, None);
             let mut at_ms = from_ms - i64::from(terms.warm_up_minutes()) * MINUTE_MS;
             while at_ms < to_ms {
                 let end_ms = (at_ms + minutes_per_read(&terms) * MINUTE_MS).min(to_ms);
@@ -98,7 +98,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
                 let found = read(&run, &terms, minutes, now_ms).await?;
                 unknown = found.unknown;
                 let expired = found.expired.filter(|_| end_ms == to_ms).map(|why| why.detail);
-                uncounted = found.uncounted.or(expired).or(uncounted);
+                warning = found.warning.or(expired).or(warning);
                 watch.pass(&found.batch, from_ms, |standing, minute_ms, found| {
                     messages += standing.tell(&rule, minute_ms, |_| false).len() as u32;
                     incidents.extend(standing.past.drain(..).rev());
@@ -133,7 +133,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
                 step_ms,
                 lines,
                 unknown,
-                uncounted,
+                warning,
                 young,
             })
         });

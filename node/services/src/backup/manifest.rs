@@ -61,6 +61,9 @@ pub struct Manifest {
     /// Numbers of the replays and deletions that had ended shortly before the shards were saved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended_orders: Vec<u64>,
+    /// The cluster's epoch when all shards had been copied. Older builds did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u32>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -163,10 +163,21 @@ impl<'a> Vault<'a> {
     }
 
     /// Deletes all but the newest backups, with the pieces that only they need. Returns the number
-    /// of deleted backups. `last` is the one that was just made.
-    pub async fn prune(&self, newest: usize, last: &str) -> Result<usize, String> {
+    /// of deleted backups. `last` is the one that was just made. The last backup before each of the
+    /// `losses` stays too. These are given by their ids, which are the epochs that they began.
+    pub async fn prune(&self, newest: usize, last: &str, losses: &[u32]) -> Result<usize, String> {
         let mut all = ending_with(self.backups().await?, last);
-        let old: Vec<String> = all.drain(..all.len().saturating_sub(newest)).collect();
+        let mut spared = Vec::new();
+        for loss in losses {
+            for id in all.iter().rev() {
+                if self.read(id).await?.epoch < Some(*loss) {
+                    spared.push(id.clone());
+                    break;
+                }
+            }
+        }
+        let surplus = ..all.len().saturating_sub(newest);
+        let old: Vec<String> = all.extract_if(surplus, |id| !spared.contains(id)).collect();
         let mut needed = HashSet::new();
         // All manifests are read before anything is deleted: if one cannot be read, it is unknown
         // which pieces it needs.

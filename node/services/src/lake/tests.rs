@@ -6,6 +6,7 @@ mod copies;
 mod damage;
 mod erasure;
 mod fetching;
+mod losses;
 mod maintenance;
 pub(super) mod presence;
 mod uploads;

@@ -46,6 +46,8 @@ struct Versions {
     definitions: u64,
     /// Changes to the times that metrics have not counted.
     uncounted: u64,
+    /// Number of losses. It only grows with a recovery, which also changes `definitions`.
+    losses: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -77,8 +79,8 @@ struct CachedAnswer {
 /// An answer that is returned but not cached.
 enum Uncacheable {
     /// Some shards did not answer, or lack files that may be restored at any moment.
-    Partial(Answer),
-    Failed(Problem),
+    Partial(Box<Answer>),
+    Failed(Box<Problem>),
 }
 
 /// The aspects of a query that identify it in the cache.
@@ -113,6 +115,7 @@ impl CacheKey {
                 settings: agreed.state().settings_version,
                 definitions: agreed.settings().definitions_version,
                 uncounted: agreed.state().uncounted.changes,
+                losses: agreed.state().losses().len(),
             },
             ranges: std::iter::once(prepared.current.reads()).chain(earlier).collect(),
             is_closed: prepared.current.plan.range.to_ms <= closed_ms,
@@ -251,9 +254,11 @@ impl AnswerCache {
         let init = async {
             let began = self.clock.monotonic();
             match evaluate.await {
-                Ok(answer) if !answer.receipt.has_read_all() => Err(Uncacheable::Partial(answer)),
+                Ok(answer) if !answer.receipt.has_read_all() => {
+                    Err(Uncacheable::Partial(answer.into()))
+                }
                 Ok(answer) => Ok(Arc::new(self.to_cached(answer, changes, began))),
-                Err(problem) => Err(Uncacheable::Failed(problem)),
+                Err(problem) => Err(Uncacheable::Failed(problem.into())),
             }
         };
         match self.kept.entry(key).or_try_insert_with(init).await {
@@ -265,8 +270,8 @@ impl AnswerCache {
             Err(not_kept) => {
                 self.stats.misses.add(1);
                 match &*not_kept {
-                    Uncacheable::Partial(answer) => Ok(answer.clone()),
-                    Uncacheable::Failed(problem) => Err(problem.clone()),
+                    Uncacheable::Partial(answer) => Ok(Answer::clone(answer)),
+                    Uncacheable::Failed(problem) => Err(Problem::clone(problem)),
                 }
             }
         }

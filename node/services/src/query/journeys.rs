@@ -223,7 +223,10 @@ impl Run {
         partial: Partial,
     ) -> Result<(GatheredRows, Option<MergeOnDrop>), Problem> {
         let (gathered, later) = self.gather_range(asked, partial).await?;
-        Ok((self.with_owners(gathered, asked).await?, later))
+        let mut gathered = self.with_owners(gathered, asked).await?;
+        let read = asked.from_ms..asked.to_ms.saturating_add(1);
+        gathered.all.found.is_cut |= self.service().agreed().state().lost_within([read]).is_some();
+        Ok((gathered, later))
     }
 
     /// Like [`Self::gather`], without the links from beyond the time range.

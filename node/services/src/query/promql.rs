@@ -247,7 +247,7 @@ async fn fetch(
                 notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));
             }
             notes.warnings.extend(beyond_budget(&leaf, &gathered));
-            notes.warnings.extend(run.uncounted_warning(&prepared));
+            notes.warnings.extend(run.warnings(&prepared));
             Ok(Some(LeafData { leaf, fetch, windows, prepared, gathered, presence }))
         }
         Err(problem) if problem.code == ErrorCode::UnknownMetric => {

@@ -10,7 +10,7 @@ use tallymesh_cluster::services::queries::Progress;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::query::answer::{Answer, LateOpen, PartialAnswer, Uncounted};
+use tallymesh_protocol::query::answer::{Answer, LateOpen, Lost, PartialAnswer, Uncounted};
 use tallymesh_protocol::query::events::{EventsPage, PreparedEvents};
 use tallymesh_protocol::query::gap::{self, GAPS_MAX};
 use tallymesh_protocol::query::plan::plan_windows;
@@ -95,7 +95,8 @@ impl Run {
         // This comes first, because a replay may end after the shards have answered.
         let uncounted = self.uncounted(prepared);
         let mut answer = self.answer_from_best_source(prepared).await?;
-        answer.receipt.complete &= uncounted.is_empty();
+        answer.receipt.lost = self.lost(prepared);
+        answer.receipt.complete &= uncounted.is_empty() && answer.receipt.lost.is_none();
         answer.receipt.uncounted = uncounted;
         Ok(answer)
     }
@@ -118,20 +119,19 @@ impl Run {
             let times = common(&missed.times, &[read]);
             Some(Uncounted::new(metric, times.first()?.start, times.last()?.end))
         };
-        let parts = if prepared.parts().is_empty() {
-            std::slice::from_ref(prepared)
-        } else {
-            prepared.parts()
-        };
-        let ranges = parts.iter().flat_map(|part| {
-            part.earlier.iter().chain([&part.current]).map(move |range| (part, range))
-        });
-        ranges.filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
+        ranges_of(prepared).filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// A warning about [`Uncounted`] time, for the answers that have no receipt.
-    pub fn uncounted_warning(&self, prepared: &Arc<PreparedQuery>) -> Option<String> {
-        self.uncounted(prepared).last().map(Uncounted::warning)
+    /// The time that a query reads, and of which a recovery may have lost events.
+    fn lost(&self, prepared: &Arc<PreparedQuery>) -> Option<Lost> {
+        let reads = ranges_of(prepared).map(|(_, range)| range.reads());
+        self.service.agreed().state().lost_within(reads.map(|read| read.from_ms..read.to_ms))
+    }
+
+    /// Warnings about [`Uncounted`] and [`Lost`] time, for the answers that have no receipt.
+    pub fn warnings(&self, prepared: &Arc<PreparedQuery>) -> Vec<String> {
+        let uncounted = self.uncounted(prepared).last().map(Uncounted::warning);
+        uncounted.into_iter().chain(self.lost(prepared).as_ref().map(Lost::warning)).collect()
     }
 
     async fn answer_from_best_source(
@@ -365,7 +365,12 @@ impl Run {
         let definitions = router.definitions_of(&self.caller.tenant);
         let defined = definitions.iter().map(|d| d.definition.name.as_str());
         let names_beyond = events.iter().any(|name| name == OTHER);
-        unknown_metric(metric, events.iter().map(String::as_str).chain(defined), names_beyond)
+        let mut problem =
+            unknown_metric(metric, events.iter().map(String::as_str).chain(defined), names_beyond);
+        if !self.service.agreed().state().losses().is_empty() {
+            problem.detail.push_str("; its events may have been lost: tallymesh cluster losses");
+        }
+        problem
     }
 
     /// Reads one page of the raw events that a count is based on.
@@ -381,8 +386,10 @@ impl Run {
             answers.iter().filter(|(_, found)| found.is_ok()).count() as u32,
             Ordering::Relaxed,
         );
-        let page = prepared.page(shards, answers, self.age().as_millis() as u64)?;
-        let is_all = page.cursor.is_none() && page.receipt.complete;
+        let mut page = prepared.page(shards, answers, self.age().as_millis() as u64)?;
+        let read = prepared.range.from_ms..prepared.range.to_ms;
+        page.receipt.lost = self.service.agreed().state().lost_within([read]);
+        let is_all = page.cursor.is_none() && page.receipt.complete && page.receipt.lost.is_none();
         let Some(name) = prepared.event.as_ref().filter(|_| is_all && page.data.is_empty()) else {
             return Ok(page);
         };
@@ -394,6 +401,17 @@ impl Run {
             .any(|known| known == name || known == OTHER);
         if is_known { Ok(page) } else { Err(self.unknown(name).await) }
     }
+}
+
+/// All ranges that a query reads, each with the part of the formula that reads it.
+fn ranges_of(
+    prepared: &Arc<PreparedQuery>,
+) -> impl Iterator<Item = (&Arc<PreparedQuery>, &QueryRange)> {
+    let parts =
+        if prepared.parts().is_empty() { std::slice::from_ref(prepared) } else { prepared.parts() };
+    parts
+        .iter()
+        .flat_map(|part| part.earlier.iter().chain([&part.current]).map(move |range| (part, range)))
 }
 
 /// Number of cells to lay out. With `fill` or `running`, that includes steps without events.

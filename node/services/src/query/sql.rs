@@ -38,8 +38,8 @@ use tallymesh_lake::events::columns;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::sql::{
-    ASK, DESCRIBE, Format, Kind, NO_COLUMN, PgClient, PropertyColumn, RetainedSince, SqlStatement,
-    Table, UncountedTime, Windows, short_name,
+    ASK, DESCRIBE, Format, Kind, NO_COLUMN, NoteUncounted, PgClient, PropertyColumn, RetainedSince,
+    SqlStatement, Table, Windows, short_name,
 };
 use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
@@ -108,7 +108,7 @@ struct Lease {
     /// Receipts of the aggregates that the shards computed, by table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
     /// The times that the statement reads, and that their metrics have not counted.
-    uncounted: Mutex<Vec<UncountedTime>>,
+    uncounted: Mutex<NoteUncounted>,
     /// The statement as it was sent to the process.
     asked: Mutex<Option<SqlStatement>>,
     /// The fragments that other nodes run for this query: the member, and the fragment's number on
@@ -276,6 +276,7 @@ impl Sql {
             spill_bytes_max: self.spill_bytes_max(),
             tables,
             uncounted: self.uncounted(tenant),
+            lost: self.lost(),
             client: question.client.clone(),
             fragment: None,
         };

@@ -89,6 +89,7 @@ impl Bench {
             spill_bytes_max: 1 << 20,
             tables: vec![events()],
             uncounted: Vec::new(),
+            lost: Vec::new(),
             client: Some(client),
             fragment: None,
         };

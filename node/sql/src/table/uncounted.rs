@@ -1,7 +1,9 @@
-//! Finds out whether a statement reads rollups of a time that their metric has not counted. Such a
-//! time may have no rows at all, so this goes by the filters. In doubt, a time counts as read.
+//! Finds out whether a statement reads rollups of a time that their metric has not counted, or a
+//! time whose events were lost with nodes. Such a time may have no rows at all, so this goes by the
+//! filters. In doubt, a time counts as read.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{BooleanArray, StringViewArray};
@@ -11,46 +13,59 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::logical_expr::expr_rewriter::unnormalize_cols;
 use datafusion::physical_expr::conjunction_opt;
-use tallymesh_protocol::sql::{SqlStatement, UncountedTime};
+use tallymesh_protocol::sql::{NoteUncounted, SqlStatement, UncountedTime};
 
 use crate::table::bounds::Bounds;
 use crate::table::columns::{DEFINED, EVENTS, METRIC};
 use crate::table::files::compile;
 
-/// The uncounted times of a statement that its optimised plan may read.
+/// The uncounted and lost times that the optimised plan of a statement may read, if there are any.
 pub fn read_by(
     plan: &LogicalPlan,
     asked: &SqlStatement,
     state: &dyn Session,
-) -> Result<Vec<UncountedTime>> {
-    let mut read = BTreeSet::new();
-    let rollups = |name: &str| {
-        asked.tables.iter().find(|table| table.name == name && name != EVENTS)?.windows
+) -> Result<Option<NoteUncounted>> {
+    if asked.uncounted.is_empty() && asked.lost.is_empty() {
+        return Ok(None);
+    }
+    let (mut uncounted, mut lost) = (BTreeSet::new(), BTreeSet::new());
+    let width_of = |name: &str| {
+        let table = asked.tables.iter().find(|table| table.name == name)?;
+        if name == EVENTS { Some(1) } else { Some(table.windows?.width_ms) }
     };
     plan.apply_with_subqueries(|step| {
-        if !asked.uncounted.is_empty()
-            && let LogicalPlan::TableScan(scan) = step
-            && let Some(windows) = rollups(scan.table_name.table())
+        if let LogicalPlan::TableScan(scan) = step
+            && let Some(width_ms) = width_of(scan.table_name.table())
         {
             let (schema, filters) = (scan.source.schema(), unnormalize_cols(scan.filters.clone()));
             let filters = filters.into_iter().filter_map(|one| compile(state, one, &schema).ok());
-            let bounds = bounds(&asked.uncounted, windows.width_ms);
-            read.extend(bounds.matching(
-                &asked.uncounted,
-                &schema,
-                conjunction_opt(filters).as_ref(),
-            ));
+            let filter = conjunction_opt(filters);
+            let of_lost = windows_in(asked.lost.iter().cloned(), width_ms);
+            lost.extend(of_lost.matching(0..asked.lost.len(), &schema, filter.as_ref()));
+            if scan.table_name.table() != EVENTS {
+                let bounds = bounds(&asked.uncounted, width_ms);
+                uncounted.extend(bounds.matching(&asked.uncounted, &schema, filter.as_ref()));
+            }
         }
         Ok(TreeNodeRecursion::Continue)
     })?;
-    Ok(read.into_iter().cloned().collect())
+    Ok((!uncounted.is_empty() || !lost.is_empty()).then(|| NoteUncounted {
+        number: asked.number,
+        times: uncounted.into_iter().cloned().collect(),
+        lost: lost.into_iter().map(|at| asked.lost[at].clone()).collect(),
+    }))
 }
 
 /// For each time, the bounds of the windows of this width that it touches.
-fn bounds(times: &[UncountedTime], width_ms: i64) -> Bounds {
+fn windows_in(times: impl Iterator<Item = Range<i64>> + Clone, width_ms: i64) -> Bounds {
     let start = |at_ms: i64| at_ms - at_ms.rem_euclid(width_ms);
+    Bounds::of_times(times.map(|time| [start(time.start), start(time.end - 1)]))
+}
+
+/// Like [`windows_in`], for the metric of each time.
+fn bounds(times: &[UncountedTime], width_ms: i64) -> Bounds {
     let metrics = StringViewArray::from_iter_values(times.iter().map(|time| &time.metric));
-    Bounds::of_times(times.iter().map(|time| [start(time.from_ms), start(time.to_ms - 1)]))
+    windows_in(times.iter().map(|time| time.from_ms..time.to_ms), width_ms)
         .with_constant(METRIC, Arc::new(metrics))
         .with_constant(DEFINED, Arc::new(BooleanArray::from(vec![true; times.len()])))
 }

@@ -1,6 +1,7 @@
 //! Rules beyond a threshold on one metric: comparisons with the past, formulas, PromQL and funnels.
 
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::losses::Loss;
 
 use super::{MINUTE_MS, Receiver, node, save, send, until};
 use crate::http::harness::until_surveyed;
@@ -181,12 +182,18 @@ async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
         (&json!(1), Some(1)),
         "{tried:?}"
     );
-    save(&node, "signing_up", rule).await;
+    save(&node, "signing_up", rule.clone()).await;
     let message = receiver.next(200).await;
     assert_eq!(message["tallymesh"]["says"], json!(["begun → done is 0%"]), "{message}");
     let slip =
         save(&node, "slip", json!({"query": {"funnel": "begun,dne"}, "when": "< 50%"})).await;
     assert!(slip["warnings"].to_string().contains("did you mean `done`"), "{slip}");
+
+    // Nobody who is judged entered in this time, but their last steps may lie in it.
+    let loss = Loss { at_ms: now_ms, shards: [(0, Some(now_ms - 50 * MINUTE_MS))].into() };
+    node.node().app().router.decide(loss.record(1, &Default::default())).await.expect("recorded");
+    let blind = save(&node, "blind", rule).await;
+    assert!(blind["warnings"].to_string().contains("nodes were lost"), "{blind}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,4 +223,27 @@ async fn steady_events_do_not_rise_where_last_week_has_lost_its_minutes() {
         let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "5h"})).await;
         assert_eq!(tried.body["incidents"], json!([]), "{when}: {tried:?}");
     }
+    // A real rise is found, so the rules above were judged.
+    send(&node, "a", 0..60, 150).await;
+    let rule = json!({"query": {"metric": "a"}, "when": "rose > 20% hour"});
+    let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "5h"})).await;
+    assert_eq!(tried.body["incidents"].as_array().map(Vec::len), Some(1), "{tried:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_were_lost_with_nodes_are_no_drop() {
+    let node = node().await;
+    send(&node, "a", 0..60, 5).await;
+    send(&node, "a", 120..240, 5).await;
+    let incidents = async || {
+        let rule = json!({"query": {"metric": "a", "over": "10m"}, "when": "< 10"});
+        let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "3h"})).await;
+        tried.body["incidents"].as_array().map(Vec::len)
+    };
+    assert_eq!(incidents().await, Some(1));
+    let app = node.node().app();
+    let [since_ms, at_ms] = [122, 58].map(|minutes| app.now_ms() - minutes * 60_000);
+    let loss = Loss { at_ms, shards: [(0, Some(since_ms))].into() };
+    app.router.decide(loss.record(1, &Default::default())).await.expect("recorded");
+    assert_eq!(incidents().await, Some(0));
 }

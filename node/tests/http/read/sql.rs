@@ -4,6 +4,7 @@ mod cache;
 mod deleted;
 mod journeys;
 mod limits;
+mod losses;
 mod metric_engine;
 mod uncounted;
 

@@ -1,5 +1,5 @@
-//! Judges minutes that read time in which a metric was not defined yet. Its events are missing from
-//! the values, which must not look like a drop.
+//! Judges minutes that read time in which a metric was not defined yet, or that a recovery has
+//! lost. Its events are missing from the values, which must not look like a drop.
 
 use std::ops::Range;
 
@@ -10,7 +10,8 @@ use crate::query::request::Aggregate;
 /// The minutes for which one of a rule's time ranges may lack events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncountedLook {
-    pub metric: String,
+    /// The metric that was not defined yet. `None` if the events were lost with nodes.
+    pub metric: Option<String>,
     /// The position of the time range in [`Terms::looks`].
     pub look: usize,
     /// The ends of the minutes, in UTC milliseconds. Up to `i64::MAX` if the last is not known yet.
@@ -140,7 +141,7 @@ mod tests {
     /// Adds what a rule does not know if its metric has not counted these times.
     fn missing(terms: &Terms, times: &Range<i64>, batch: Batch) -> Batch {
         let one = |(look, of): (usize, &Look)| UncountedLook {
-            metric: "a".to_owned(),
+            metric: Some("a".to_owned()),
             look,
             ends: of.ends_that_read(times),
         };
@@ -195,7 +196,7 @@ mod tests {
                 standing.ends_unknown(at_ms);
                 let mut watch = Watch::resume(&terms, standing);
                 let ends = 0..until * MINUTE_MS;
-                let uncounted = vec![UncountedLook { metric: "a".to_owned(), look: 0, ends }];
+                let uncounted = vec![UncountedLook { metric: Some("a".to_owned()), look: 0, ends }];
                 let from_ms = at_ms - MINUTE_MS;
                 watch.pass(&Batch { from_ms, uncounted, ..batch(0, &[number]) }, 0, |_, _, _| {});
                 standing = watch.finish(&rule, &before, at_ms);

@@ -28,7 +28,8 @@ pub struct Followed {
     /// Parameters of `/v1/funnel`, without the time range.
     pairs: Vec<(String, String)>,
     steps: Vec<Step>,
-    window_ms: i64,
+    /// The time that people have for all steps.
+    pub window_ms: i64,
     /// Length of the period whose entering users are evaluated together.
     pub(crate) over: Span,
 }

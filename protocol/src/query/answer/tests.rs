@@ -25,6 +25,7 @@ fn receipt(
         grain: "1m".to_owned(),
         archived: Vec::new(),
         uncounted: Vec::new(),
+        lost: None,
         cache_age_ms: None,
         took_ms,
     }

@@ -258,6 +258,7 @@ impl PreparedQuery {
                 shards: current.shards,
                 archived: gap::bounded(gaps, GAPS_MAX),
                 uncounted: Vec::new(),
+                lost: None,
                 late_open: None,
                 watermark: current.merged.watermark_ms.filter(|_| !is_blank).map(rfc3339),
                 freshness_ms,

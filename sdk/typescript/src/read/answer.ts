@@ -28,6 +28,8 @@ export interface Receipt extends Covered {
    * `backfill` is the command that counts them.
    */
   uncounted?: (Covered & { metric: string; backfill: string })[] | undefined;
+  /** The time in which events may be missing, because nodes were lost for good. */
+  lost?: Covered | undefined;
   watermark: string | null;
   /** Windows before the watermark that late events have opened again. */
   late_open?: { windows: number; oldest: string } | null | undefined;

@@ -5,6 +5,7 @@ import { Chart } from "../../../charts/Chart";
 import { SERIES_COLORS, type Series } from "../../../charts/model";
 import { count, moment, number } from "../../../lib/format";
 import { offsetMs } from "../../../lib/zone";
+import { LostNote } from "../../../panels/LostNote";
 import { msOf, type Picture, pictureOf } from "./picture";
 
 /** How many rows the table shows at first; more are available on request. */
@@ -27,6 +28,7 @@ export function Result({ rows, tz, isPanel = false }: ResultProps) {
   return (
     <div className={isPanel ? "flex h-full min-h-0 flex-col" : "flex flex-col gap-2"}>
       <Uncounted rows={rows} tz={tz} />
+      <LostNote lost={rows.receipt?.lost} tz={tz} />
       {rows.rows.length === 0 ? (
         <p className="py-10 text-center text-muted">No rows.</p>
       ) : picture && !isTable ? (

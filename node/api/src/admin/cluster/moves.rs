@@ -106,7 +106,7 @@ pub fn refused(app: &App, AdminError(why): AdminError) -> Problem {
         Ok(()) => Problem::new(ErrorCode::BadParameter, why),
         Err(missing) => {
             let detail = format!(
-                "moving shards needs a majority of the nodes, which is not available now: \
+                "this change needs a majority of the nodes, which is not available now: \
                  {missing}; nothing was changed"
             );
             Problem::new(ErrorCode::ShardUnavailable, detail).retry_after_ms(DECIDED_AGAIN_AFTER_MS)

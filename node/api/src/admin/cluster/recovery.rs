@@ -78,8 +78,7 @@ struct RecoveredShard {
     /// this node has not heard from that leader since it started.
     #[schema(required)]
     missing: Option<u64>,
-    /// Time up to which this node's replica is known to be complete. Null if this node was the
-    /// leader, so nothing can be missing, or if it has no replica.
+    /// Time up to which this node's replica is known to be complete. Null if it has no replica.
     #[schema(required, format = DateTime)]
     as_of: Option<String>,
 }

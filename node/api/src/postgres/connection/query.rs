@@ -114,8 +114,8 @@ impl Connection {
         let began = app.monotonic();
         let asking = async {
             let answer = app.sql.ask(&caller, question).await?;
-            for uncounted in answer.receipt.uncounted.iter().filter(|_| !is_described) {
-                warn(&uncounted.warning(), &mut self.out);
+            for warning in answer.receipt.warnings().filter(|_| !is_described) {
+                warn(&warning, &mut self.out);
             }
             Rows::begin(answer).await
         };

@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 use tallymesh_clickhouse::server::Failure;
 use tallymesh_config::units::Period;
 use tallymesh_protocol::limits::ROWS_MAX;
+use tallymesh_protocol::query::answer::Lost;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::clock::{Clock, SystemClock};
 
@@ -304,6 +305,10 @@ async fn ours(
     loop {
         let answer: Value = client.get_json("/v1/query", &query).await?;
         if query.len() == first_page
+            && let Ok(lost) = serde_json::from_value::<Lost>(answer["receipt"]["lost"].clone())
+        {
+            eprintln!("warning: {}", lost.warning());
+        } else if query.len() == first_page
             && (answer["receipt"]["complete"] != json!(true)
                 || answer["receipt"]["rounded"] == json!(true))
         {

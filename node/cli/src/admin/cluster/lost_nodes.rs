@@ -176,6 +176,12 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
          shard has three replicas again.",
         recovered.node
     );
+    if !awaited.is_empty() {
+        eprintln!(
+            "Answers that may lack events say so until you dismiss the loss: tallymesh cluster \
+             losses"
+        );
+    }
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use tallymesh_protocol::query::answer::Uncounted;
+use tallymesh_protocol::query::answer::{Lost, Uncounted};
 
 use super::statement::Statement;
 use crate::client::{CliError, Client};
@@ -32,6 +32,7 @@ pub struct Rows {
 pub struct Receipt {
     #[serde(default)]
     pub uncounted: Vec<Uncounted>,
+    pub lost: Option<Lost>,
 }
 
 /// The tables and functions that exist.

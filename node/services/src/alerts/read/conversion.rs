@@ -11,7 +11,7 @@ use super::{Found, Minutes};
 use crate::query::Run;
 
 /// Cumulative numbers: people who started, people who completed the last step, and quarter hours
-/// whose events have expired.
+/// whose events have expired or were lost.
 #[derive(Clone, Copy, Default)]
 struct Total {
     began: u64,
@@ -35,7 +35,7 @@ pub(super) async fn read(
     let empty = |series, unknown| Found {
         batch: minutes.batch(series, Vec::new()),
         unknown,
-        uncounted: None,
+        warning: None,
         expired: None,
     };
     let answer = match run.follow_steps(followed.query(all)?, now_ms).await {
@@ -48,14 +48,21 @@ pub(super) async fn read(
     };
     let points = answer.data.first().and_then(|group| group.series.as_deref()).unwrap_or_default();
     let kept_since = answer.receipt.kept_since.unwrap_or_default();
+    let agreed = run.service().agreed();
+    // People who began before a loss may have taken their later steps during it.
+    let lost = |from_ms, to_ms| {
+        agreed.state().lost_within(std::iter::once(from_ms..to_ms + followed.window_ms))
+    };
     let mut totals = vec![Total::default()];
     for (quarter, from_ms) in (all.from_ms..all.to_ms).step_by(QUARTER_MS as usize).enumerate() {
         let before = totals.last().copied().unwrap_or_default();
         let people = points.get(quarter).map(|point| point.people.as_slice()).unwrap_or_default();
+        let is_unknown =
+            rfc3339(from_ms) < kept_since || lost(from_ms, from_ms + QUARTER_MS).is_some();
         totals.push(Total {
             began: before.began + people.first().copied().unwrap_or(0),
             came: before.came + people.last().copied().unwrap_or(0),
-            unknown: before.unknown + usize::from(rfc3339(from_ms) < kept_since),
+            unknown: before.unknown + usize::from(is_unknown),
         });
     }
     let at = |ms: i64| {
@@ -75,13 +82,16 @@ pub(super) async fn read(
             [one(to.came - from.came), one(to.began - from.began)]
         }
     };
-    let expired = seen(minutes.count.saturating_sub(1))[0].value.is_none().then(|| {
-        let detail = format!(
+    let last = began(minutes.count.saturating_sub(1));
+    let why = if rfc3339(last.from_ms) < kept_since {
+        Some(format!(
             "the events of its steps are kept only since {kept_since}: choose a shorter `window` \
              or `over`, or keep them longer"
-        );
-        Problem::new(ErrorCode::GrainUnavailable, detail)
-    });
+        ))
+    } else {
+        lost(last.from_ms, last.to_ms).map(|lost| lost.warning())
+    };
+    let expired = why.map(|why| Problem::new(ErrorCode::GrainUnavailable, why));
     let series = Series { group: Group::new(), seen: (0..minutes.count).flat_map(seen).collect() };
     Ok(Found { expired, ..empty(vec![series], None) })
 }

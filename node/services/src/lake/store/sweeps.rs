@@ -23,6 +23,7 @@ const DELETIONS_MAX: usize = 16;
 /// Time in which the replicas on a node that has started are expected to be open.
 const CACHE_SWEEP_AFTER: Duration = Duration::from_secs(30);
 const CACHE_SWEEP_EVERY: Duration = Duration::from_secs(3_600);
+const CACHE_SWEEP_RETRY_AFTER: Duration = Duration::from_secs(300);
 
 /// What a node remembers from one sweep to the next.
 #[derive(Default)]
@@ -104,6 +105,11 @@ impl History {
         let orphans = self.sweeps.load(store, shard).await?;
         let grace_ms = if self.disk_budget.is_store_short() { SHORT_GRACE_MS } else { GRACE_MS };
         let mut due = orphans.due(now_ms, grace_ms);
+        // A node that is behind may not know of a loss.
+        let loss = router.agreed().state().latest_loss(shard);
+        if orphans.predates(loss) || !router.has_current_settings() {
+            due.clear();
+        }
         if !due.is_empty() {
             let Some(named) = look(router, shard, Named::of).await else { return Ok(0) };
             due.retain(|name| is_in_table(name) && !named.has(name));
@@ -131,10 +137,14 @@ impl History {
     pub(in crate::lake) async fn keep_sweeping_cache(&self, router: &ShardRouter) {
         loop {
             tokio::time::sleep(CACHE_SWEEP_AFTER).await;
-            if let Err(error) = self.sweep_cache(router).await {
-                tracing::debug!(error, "cannot find out which cached files have been deleted");
-            }
-            tokio::time::sleep(CACHE_SWEEP_EVERY).await;
+            let pause = match self.sweep_cache(router).await {
+                Ok(()) => CACHE_SWEEP_EVERY,
+                Err(error) => {
+                    tracing::warn!(error, "files with deleted events may still be in the cache");
+                    CACHE_SWEEP_RETRY_AFTER
+                }
+            };
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -243,8 +253,17 @@ impl History {
         let before = self.sweeps.load(store, shard).await?;
         // Read the shard's file names again, so that files added in between are never deleted.
         let Some(named) = look(router, shard, Named::of).await else { return Ok(()) };
+        let loss = router.agreed().state().latest_loss(shard);
+        if before.predates(loss) && found.len() >= ORPHANS_MAX {
+            tracing::warn!(
+                %shard,
+                "too many files may hold lost events to list them: none of the shard's files is \
+                 deleted until the loss is dismissed"
+            );
+            return Ok(());
+        }
         found.retain(|name| !named.has(name));
-        let orphans = before.after_sweep(found, listed_ms);
+        let orphans = before.after_sweep(found, loss, listed_ms);
         if is_current {
             self.disk_budget.note_orphans(shard, listed_ms, &orphans);
         }

@@ -66,6 +66,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         grain: "1m".to_owned(),
         archived: Vec::new(),
         uncounted: Vec::new(),
+        lost: None,
         cache_age_ms: None,
         took_ms: 0,
     };
@@ -127,7 +128,7 @@ async fn tenants_do_not_share_answers() {
 async fn settings_and_definitions_are_part_of_the_key() {
     let bench = bench(|_| {});
     let asked = |settings, definitions| CacheKey {
-        agreed: Versions { settings, definitions, uncounted: 0 },
+        agreed: Versions { settings, definitions, ..Versions::default() },
         ..cache_key("a", true)
     };
     for (agreed, answered) in

@@ -230,6 +230,7 @@ fn promises_the_same(one: &Receipt, other: &Receipt) -> bool {
         && one.shards == other.shards
         && one.archived == other.archived
         && one.uncounted == other.uncounted
+        && one.lost == other.lost
         && one.error == other.error
         && one.sampled == other.sampled
         && one.other_share == other.other_share

@@ -1,9 +1,10 @@
 //! The receipt of an SQL answer.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use serde::Serialize;
-use tallymesh_protocol::query::answer::{ShardsAnswered, Uncounted};
+use tallymesh_protocol::query::answer::{Lost, ShardsAnswered, Uncounted};
 use tallymesh_protocol::sql::UncountedTime;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, rfc3339};
@@ -14,7 +15,7 @@ use super::{Lease, Sql};
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Receipt {
     /// Whether all shards answered and included every write that was acknowledged before the query,
-    /// and nothing is `uncounted`.
+    /// and nothing is `uncounted` or `lost`.
     pub complete: bool,
     pub shards: ShardsAnswered,
     /// Event time up to which all events that arrived in time are included. `None` if no table was
@@ -27,6 +28,16 @@ pub struct Receipt {
     /// Times that metrics have not counted, unless the statement's filters exclude them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uncounted: Vec<Uncounted>,
+    /// Likewise, the time of which recoveries may have lost events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost: Option<Lost>,
+}
+
+impl Receipt {
+    /// Sentences for those who do not see the receipt.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.uncounted.iter().map(Uncounted::warning).chain(self.lost.iter().map(Lost::warning))
+    }
 }
 
 impl Sql {
@@ -40,18 +51,25 @@ impl Sql {
             (shards.into_iter().max().unwrap_or_default(), watermarks.into_iter().flatten().min());
         let sources: BTreeSet<&String> = found.keys().chain(counted.keys()).collect();
         let uncounted = lease.uncounted.lock();
-        let by_metric = uncounted.chunk_by(|one, next| one.metric == next.metric);
+        let by_metric = uncounted.times.chunk_by(|one, next| one.metric == next.metric);
         let span = |times: &[UncountedTime]| {
             Uncounted::new(&times[0].metric, times[0].from_ms, times[times.len() - 1].to_ms)
         };
         Receipt {
-            complete: uncounted.is_empty(),
+            complete: uncounted.times.is_empty() && uncounted.lost.is_empty(),
             shards: ShardsAnswered { asked: shards, answered: shards },
             watermark: watermark_ms.map(rfc3339),
             sources: sources.into_iter().cloned().collect(),
             counted: counted.keys().cloned().collect(),
             uncounted: by_metric.map(span).collect(),
+            lost: Lost::spanning(uncounted.lost.iter().cloned()),
         }
+    }
+
+    /// All times of which recoveries may have lost events.
+    pub(super) fn lost(&self) -> Vec<Range<i64>> {
+        let losses = self.router.agreed().state().losses();
+        losses.values().map(|loss| loss.since_ms().unwrap_or(0)..loss.at_ms).collect()
     }
 
     /// All times that the metrics of a tenant have not counted.

@@ -142,7 +142,8 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
         }
         NOTE_UNCOUNTED => {
             let asked: NoteUncounted = parse(&body)?;
-            *lease(sql, asked.number)?.uncounted.lock() = asked.times;
+            let lease = lease(sql, asked.number)?;
+            *lease.uncounted.lock() = asked;
             Ok(Bytes::new())
         }
         other => Err(Problem::new(ErrorCode::NotFound, format!("there is nothing at {other}"))),

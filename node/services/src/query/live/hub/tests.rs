@@ -73,6 +73,7 @@ impl Source for Fake {
                 grain: "1m".to_owned(),
                 archived: Vec::new(),
                 uncounted: Vec::new(),
+                lost: None,
                 cache_age_ms: None,
                 took_ms: 0,
             },

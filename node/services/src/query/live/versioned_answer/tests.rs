@@ -25,6 +25,7 @@ fn receipt(answered: u32, watermark: u32) -> Receipt {
         grain: "1m".to_owned(),
         archived: Vec::new(),
         uncounted: Vec::new(),
+        lost: None,
         cache_age_ms: None,
         took_ms: 1,
     }

@@ -1,0 +1,80 @@
+//! `/v1/cluster/losses`: what recoveries may have lost.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use serde::Serialize;
+use tallymesh_cluster::AdminError;
+use tallymesh_cluster::meta::losses::Loss;
+use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::time::rfc3339;
+use utoipa::ToSchema;
+
+use super::moves::refused;
+use crate::caller::Caller;
+use crate::openapi::{PageProblems, ReplaceProblems};
+use crate::{AppState, HttpProblem};
+
+/// The losses that nobody has dismissed.
+#[derive(Serialize, ToSchema)]
+pub struct Losses {
+    /// The losses, oldest first.
+    data: Vec<RecordedLoss>,
+}
+
+/// What one recovery may have lost.
+#[derive(Serialize, ToSchema)]
+pub struct RecordedLoss {
+    /// Identifies the loss.
+    id: u32,
+    /// Time from which events may be missing. Null if a shard has lost all its events.
+    #[schema(required, format = DateTime)]
+    from: Option<String>,
+    /// Time of the recovery.
+    #[schema(format = DateTime)]
+    to: String,
+    /// Shards that may lack events.
+    shards: Vec<u16>,
+}
+
+fn shown((id, loss): (u32, Loss)) -> RecordedLoss {
+    let (from, to) = (loss.since_ms().map(rfc3339), rfc3339(loss.at_ms));
+    RecordedLoss { id, from, to, shards: loss.shards.into_keys().collect() }
+}
+
+/// List losses
+///
+/// A recovery may lose acknowledged events. Receipts for their time say so, and the history files
+/// and the last backup that may hold them are not deleted.
+#[utoipa::path(get, path = "/v1/cluster/losses", operation_id = "list_losses", tag = "operations",
+    responses((status = 200, description = "All losses.", body = Losses), PageProblems))]
+pub async fn list(State(app): State<AppState>) -> Json<Losses> {
+    Json(Losses { data: app.router.agreed().state().losses().into_iter().map(shown).collect() })
+}
+
+/// Dismiss a loss
+///
+/// Use this once the missing events have been sent again. Results for that time count as complete
+/// again, and the history files and the backup that were kept for this loss are deleted. This
+/// cannot be undone.
+#[utoipa::path(
+    delete, path = "/v1/cluster/losses/{id}", operation_id = "dismiss_loss", tag = "operations",
+    params(("id" = String, Path, description = "Id of the loss.")),
+    responses(
+        (status = 200, description = "The dismissed loss.", body = RecordedLoss), ReplaceProblems
+    ))]
+pub async fn dismiss(
+    State(app): State<AppState>,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> Result<Json<RecordedLoss>, HttpProblem> {
+    let (router, by) = (&app.router, caller.author());
+    let found = id.parse().ok().and_then(|id| router.agreed().state().losses().remove_entry(&id));
+    let (id, loss) = found.ok_or_else(|| {
+        let detail = "there is no such loss: `tallymesh cluster losses` lists them";
+        Problem::new(ErrorCode::NotFound, detail).field("id")
+    })?;
+    let dismissed = router.change(&by, Loss::dismiss(id, &by, router.clock().wall_ms())).await;
+    dismissed.map_err(|why| refused(&app, AdminError(why)))?;
+    router.has_heard(|state| !state.losses().contains_key(&id)).await;
+    Ok(Json(shown((id, loss))))
+}

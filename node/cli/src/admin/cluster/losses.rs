@@ -1,0 +1,69 @@
+//! `tallymesh cluster losses`: lists and dismisses what recoveries may have lost.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::view::ranges;
+use crate::client::{CliError, Client, ServerArgs};
+use crate::output::{Format, OutputArgs, Table, confirm, print_json};
+
+const EXAMPLES: &str = "\
+`tallymesh cluster recover` may lose acknowledged events. Answers about their time then say that
+they are incomplete, and the history files and the last backup that may hold them are kept.
+
+Examples:
+  List the losses:
+    tallymesh cluster losses
+
+  Dismiss one, after its events have been sent again:
+    tallymesh cluster losses --dismiss 1";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct LossesArgs {
+    /// Let answers count as complete again, and delete the files that were kept for this loss
+    #[arg(long, value_name = "ID")]
+    dismiss: Option<u32>,
+    /// Do not ask for confirmation
+    #[arg(long, short = 'y', requires = "dismiss")]
+    yes: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub async fn run(args: LossesArgs) -> Result<(), CliError> {
+    let client = Client::new(&args.server)?;
+    if let Some(id) = args.dismiss {
+        if !args.yes {
+            confirm(&format!(
+                "Answers will no longer mention loss {id}, and history files and backups that may \
+                 be the last copy of its events will be deleted."
+            ))?;
+        }
+        client.send(client.request(Method::DELETE, &format!("/v1/cluster/losses/{id}"))).await?;
+        eprintln!("Dismissed loss {id}.");
+        return Ok(());
+    }
+    let all: Value = client.get_json("/v1/cluster/losses", &[]).await?;
+    if args.output.format == Format::Json {
+        return print_json(&all);
+    }
+    let mut table = Table::new(["id", "from", "to", "shards"]);
+    for loss in all["data"].as_array().into_iter().flatten() {
+        let from = loss["from"].as_str().unwrap_or("the beginning");
+        let shards: Vec<u16> = serde_json::from_value(loss["shards"].clone()).unwrap_or_default();
+        table.row(vec![
+            loss["id"].clone(),
+            json!(from),
+            loss["to"].clone(),
+            json!(ranges(&shards)),
+        ]);
+    }
+    if table.is_empty() {
+        eprintln!("No losses are recorded.");
+        return Ok(());
+    }
+    table.print(args.output.format)
+}

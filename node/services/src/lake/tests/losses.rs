@@ -1,0 +1,79 @@
+//! Tests a cluster that has lost the only replica of a shard.
+
+use tallymesh_cluster::meta::audit::Author;
+use tallymesh_cluster::meta::losses::Loss;
+use tallymesh_lake::orphans::Orphans;
+use tallymesh_protocol::error::ErrorCode;
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::Move;
+use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::DAY_MS;
+
+use super::{Node, file, until};
+use crate::lake::led;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
+    const LOST: &str = "default/rollups_1d/data/1-1.parquet";
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    let ([Node { router, history, .. }, other], shard) = ([&nodes[0], &nodes[1]], ShardId(1));
+    let folder = store.path().join(router.cluster_id());
+    other.apply(shard, Move::Merge { names: Vec::new(), file: file(LOST) }).await;
+    until("the file is in the store", async || {
+        for node in &nodes {
+            node.history.check_and_sign(&node.router, &mut tokio::time::Instant::now()).await;
+        }
+        let _ = other.history.store_one_file(&other.router, shard, other.now_ms()).await;
+        folder.join(LOST).exists()
+    })
+    .await;
+    // A listing may have found it between its upload and its entry in the log.
+    let listed = Orphans::default().after_sweep(vec![LOST.to_owned()], None, -DAY_MS);
+    std::fs::create_dir_all(folder.join("_orphans")).expect("creates");
+    std::fs::write(folder.join(Orphans::object_name(shard)), listed.to_json()).expect("writes");
+    let gone = [other.router.cluster().expect("a member").me()].into();
+    other.router.shutdown().await;
+
+    let (cluster, by) = (router.cluster().expect("a member"), Author::default());
+    until("the shard is lost", async || {
+        let plan = cluster.plan_recovery().await;
+        plan.is_ok_and(|plan| plan.lost.len() == 1 && plan.shards.len() == 1)
+    })
+    .await;
+    cluster.recover(&by, &gone, true).await.expect("recovers");
+    until("it begins again", async || led(router).contains(&shard)).await;
+
+    let sweep = async || {
+        for (now_ms, shard) in [(0, 1), (0, 0), (DAY_MS, 1), (DAY_MS, 0)] {
+            history.sweep(router, ShardId(shard), now_ms).await.expect("answers");
+        }
+    };
+    let orphan = folder.join("default/rollups_1d/data/0-9.parquet");
+    std::fs::write(&orphan, "").expect("writes");
+    until("other orphans are deleted", async || {
+        sweep().await;
+        !orphan.exists()
+    })
+    .await;
+    assert!(folder.join(LOST).exists(), "the last copy was deleted");
+
+    router.change(&by, Loss::dismiss(1, &by, 0)).await.expect("dismissed");
+    until("the file is deleted", async || {
+        sweep().await;
+        !folder.join(LOST).exists()
+    })
+    .await;
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_metric_has_to_wait_for_a_shard_that_does_not_answer() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    nodes[1].router.shutdown().await;
+    let metric = serde_json::from_str(r#"{"name": "sales", "event": ["buy"]}"#).expect("a metric");
+    let checked = nodes[0].router.can_define(&Tenant::default(), &[metric]).await;
+    assert_eq!(checked.map_err(|problem| problem.code), Err(ErrorCode::ShardUnavailable));
+    nodes[0].router.shutdown().await;
+}

@@ -1,0 +1,60 @@
+//! SQL, and every other kind of answer, tells when it reads a time that a recovery may have lost.
+
+use serde_json::{Value, json};
+use tallymesh_cluster::meta::audit::Author;
+use tallymesh_cluster::meta::losses::Loss;
+use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, rfc3339};
+
+use super::{ask, node};
+use crate::http::harness::{TestNode, run_command};
+
+/// Checks what all kinds of answers say about the day that begins at `from_ms`.
+async fn check_day(node: &TestNode, from_ms: i64, lost: &Value) {
+    let (from, to) = (rfc3339(from_ms), rfc3339(from_ms + DAY_MS));
+    let receipt = async |path: &str| {
+        let got = node.get(&format!("{path}&from={from}&to={to}")).await;
+        assert!(got.is_ok(), "{path}: {got:?}");
+        got.body["receipt"].clone()
+    };
+    let expected = (lost, &json!(lost.is_null()));
+    for query in ["metric=a", "metric=a&cache=on", "metric=a&group_by=page", "formula=b/a"] {
+        let got = receipt(&format!("/v1/query?{query}")).await;
+        assert_eq!((&got["lost"], &got["complete"]), expected, "{query} on {from}");
+    }
+    for table in ["events", "rollups_1m", "rollups_1d"] {
+        let sql = format!("select count(*) from {table} where time >= '{from}' and time < '{to}'");
+        let got = ask(node, &sql).await.body;
+        assert_eq!((&got["receipt"]["lost"], &got["receipt"]["complete"]), expected, "{sql}");
+    }
+    assert_eq!(receipt("/v1/events?metric=a").await["lost"], *lost);
+    assert_eq!(receipt("/v1/funnel?steps=a,b&window=1h").await["complete"], lost.is_null());
+    let promql =
+        node.get(&format!("/prometheus/api/v1/query?query=sum(increase(a[1d]))&time={to}")).await;
+    let warnings = promql.body["warnings"].to_string();
+    assert_eq!(warnings.contains("nodes were lost"), !lost.is_null(), "{promql:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_about_a_lost_time_say_so_until_the_loss_is_dismissed() {
+    let Some(mut node) = node(|_| ()).await else { return };
+    let day_ms = Grain::Day.floor(node.node().app().now_ms()) - 4 * DAY_MS;
+    for at_ms in [day_ms - DAY_MS, day_ms, day_ms + DAY_MS] {
+        let event = |name| json!({"event": name, "timestamp": at_ms, "user_id": "u", "page": "/"});
+        assert!(node.post_json("/v1/events", &json!([event("a"), event("b")])).await.is_ok());
+    }
+    let (since_ms, at_ms) = (day_ms + 10 * HOUR_MS, day_ms + 12 * HOUR_MS);
+    let record = Loss { at_ms, shards: [(0, Some(since_ms))].into() }.record(7, &Author::default());
+    node.node().app().router.decide(record).await.expect("recorded");
+    node.restart_with(|_| ()).await;
+
+    let lost = json!({"from": rfc3339(since_ms), "to": rfc3339(at_ms)});
+    let dismiss = ["cluster", "losses", "--dismiss", "7", "--yes"];
+    let (_, unconfirmed) = run_command(&dismiss[..4], &node.url("")).await;
+    assert!(unconfirmed.contains("--yes"), "{unconfirmed}");
+    check_day(&node, day_ms - DAY_MS, &Value::Null).await;
+    check_day(&node, day_ms, &lost).await;
+    check_day(&node, day_ms + DAY_MS, &Value::Null).await;
+
+    assert_eq!(run_command(&dismiss, &node.url("")).await.0, 0);
+    check_day(&node, day_ms, &Value::Null).await;
+}
