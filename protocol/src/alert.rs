@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 use crate::error::{ErrorCode, Problem};
 use crate::query::request::MetricQuery;
 pub use cause::{Cause, Outlier, SearchSpan, Shares, Side, Suspect};
-pub use condition::uncounted::UncountedLook;
+pub use condition::incomplete::IncompleteLook;
 pub use condition::unusual::unusual_from;
 pub use condition::{Condition, Finding, Look, Part, Seen, Verdict};
 pub use fleet::{Fact, FleetTerms};

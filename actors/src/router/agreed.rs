@@ -12,6 +12,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_cluster::AdminError;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
+use tallymesh_cluster::meta::losses::Losses;
 use tallymesh_cluster::meta::settings::{IntakeSettings, SettingsChange};
 use tallymesh_cluster::meta::tenants::{TenantLimits, TenantRecord};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
@@ -37,6 +38,7 @@ pub struct Agreed {
     /// Compiled schemas, only for tenants that have any.
     schemas: BTreeMap<Tenant, Arc<CompiledSchemas>>,
     no_schemas: Arc<CompiledSchemas>,
+    losses: Losses,
 }
 
 /// The metrics of all tenants, at one version.
@@ -98,7 +100,8 @@ impl Agreed {
             None => Definitions::of(&state, settings.definitions_version)?,
         };
         let schemas = schemas_of(&state, before);
-        Some(Self { state, settings, definitions, identities, schemas, no_schemas: Arc::default() })
+        let (no_schemas, losses) = (Arc::default(), Losses::of(&state));
+        Some(Self { state, settings, definitions, identities, schemas, no_schemas, losses })
     }
 
     /// The complete metadata state. For settings and definitions, use the other methods.
@@ -113,6 +116,11 @@ impl Agreed {
 
     pub fn intake(&self) -> &IntakeSettings {
         &self.state.intake
+    }
+
+    /// What recoveries may have lost.
+    pub fn losses(&self) -> &Losses {
+        &self.losses
     }
 
     /// The metrics of a tenant.

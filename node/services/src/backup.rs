@@ -404,7 +404,7 @@ impl Backups {
             epoch: Some(self.router.agreed().state().epoch),
         };
         vault.write(&manifest).await?;
-        let losses: Vec<u32> = self.router.agreed().state().losses().into_keys().collect();
+        let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
         let (removed, warning) = match (order.keep, foreign) {
             (0, _) => (0, None),
             (_, Some(id)) => {

@@ -31,7 +31,7 @@ use datafusion::prelude::{SQLOptions, SessionConfig};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{EXIT_OVERRUN, NoteUncounted, Setup, SqlStatement, Table};
+use tallymesh_protocol::sql::{EXIT_OVERRUN, NoteIncomplete, Setup, SqlStatement, Table};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -57,8 +57,8 @@ use crate::problem::{Names, problem};
 use crate::table::cache::ColumnCache;
 use crate::table::columns::Columns;
 use crate::table::files::Files;
+use crate::table::incomplete;
 use crate::table::store::{Store, URL};
-use crate::table::uncounted;
 
 /// Maximum time to plan a statement. Planning that takes longer is assumed never to finish.
 const PLAN_TIME_MAX: Duration = Duration::from_secs(10);
@@ -99,7 +99,7 @@ struct Planned {
     scans: Arc<Scans>,
     names: Arc<Names>,
     shape: postgres::Shape,
-    uncounted: Option<NoteUncounted>,
+    incomplete: Option<NoteIncomplete>,
 }
 
 fn config() -> SessionConfig {
@@ -284,8 +284,8 @@ impl Engine {
             };
             let plan = state.optimize(&plan)?;
             scans.note_plan(&plan)?;
-            let uncounted = uncounted::read_by(&plan, asked, &state)?;
-            Ok(Planned { plan, output, state, scans, names: names.clone(), shape, uncounted })
+            let incomplete = incomplete::read_by(&plan, asked, &state)?;
+            Ok(Planned { plan, output, state, scans, names: names.clone(), shape, incomplete })
         };
         make().map_err(|error: DataFusionError| problem(&error, &names))
     }
@@ -344,9 +344,9 @@ impl Engine {
         let asked = Arc::new(asked);
         let mut planned = self.clone().plan_in_time(asked.clone()).await?;
         if planned.output == Output::Rows
-            && let Some(note) = planned.uncounted.take()
+            && let Some(note) = planned.incomplete.take()
         {
-            self.node.note_uncounted(&note).await?;
+            self.node.note_incomplete(&note).await?;
         }
         let names = planned.names.clone();
         let answered = async {

@@ -12,8 +12,8 @@ use serde::Serialize;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::sql::{
-    COUNT, Count, DELEGATE, Delegate, FETCH, FIND, Fetch, Find, Found, MORE_ROWS, NOTE_UNCOUNTED,
-    NoteUncounted, READ, Read,
+    COUNT, Count, DELEGATE, Delegate, FETCH, FIND, Fetch, Find, Found, MORE_ROWS, NOTE_INCOMPLETE,
+    NoteIncomplete, READ, Read,
 };
 use tallymesh_protocol::query::wire::decode_answers;
 use tokio::net::UnixStream;
@@ -107,12 +107,12 @@ impl Node {
         Ok((bytes.slice(..rows.len()), *last == MORE_ROWS))
     }
 
-    /// Adds uncounted times to the receipt of a query.
+    /// Adds uncounted and lost times to the receipt of a query.
     ///
     /// # Errors
     /// The query has ended.
-    pub async fn note_uncounted(&self, note: &NoteUncounted) -> Result<(), Problem> {
-        self.ask(NOTE_UNCOUNTED, note).await.map(drop)
+    pub async fn note_incomplete(&self, note: &NoteIncomplete) -> Result<(), Problem> {
+        self.ask(NOTE_INCOMPLETE, note).await.map(drop)
     }
 
     async fn ask(&self, path: &str, asked: &impl Serialize) -> Result<Bytes, Problem> {

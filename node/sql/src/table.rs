@@ -9,6 +9,6 @@ pub mod columns;
 mod deleted;
 mod derived_column;
 pub mod files;
+pub mod incomplete;
 mod read_ahead;
 pub mod store;
-pub mod uncounted;

@@ -3,7 +3,7 @@
 
 mod bounds;
 mod history;
-pub(super) mod uncounted;
+pub(super) mod incomplete;
 pub(super) mod unusual;
 
 use std::fmt;

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::cause::Cause;
 use super::condition::Finding;
 use super::rule::{Rule, Unknown};
-use super::{Group, Terms, UncountedLook};
+use super::{Group, IncompleteLook, Terms};
 use crate::time::MINUTE_MS;
 
 /// Maximum number and total size in bytes of the groups that an incident stores individually.
@@ -243,10 +243,10 @@ impl Standing {
         self.unjudged = Some(Unjudged { since_ms, why, is_young: false, is_uncounted, until_ms });
     }
 
-    /// Records that the rule reads time that its metric has not counted.
+    /// Records that the rule reads time that its metric has not counted, or that was lost.
     pub(super) fn waits(
         &mut self,
-        UncountedLook { metric, ends, .. }: &UncountedLook,
+        IncompleteLook { metric, ends, .. }: &IncompleteLook,
         since_ms: i64,
     ) {
         let why = match metric {

@@ -29,7 +29,7 @@ pub(super) fn seen(number: f64) -> Seen {
 pub(super) fn batch(from_ms: i64, numbers: &[f64]) -> Batch {
     let series =
         vec![Series { group: Group::new(), seen: numbers.iter().copied().map(seen).collect() }];
-    Batch { from_ms, minutes: numbers.len(), open_minutes: 0, uncounted: Vec::new(), series }
+    Batch { from_ms, minutes: numbers.len(), open_minutes: 0, incomplete: Vec::new(), series }
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn recipients_of_an_incident_are_told_of_its_end_and_of_more_groups() {
     let mut news = Vec::new();
     let mut watch = Watch::resume(&terms, Standing::new("t/r"));
     watch.pass(
-        &Batch { from_ms: 0, minutes: 120, open_minutes: 0, uncounted: Vec::new(), series },
+        &Batch { from_ms: 0, minutes: 120, open_minutes: 0, incomplete: Vec::new(), series },
         0,
         |standing, at_ms, _| {
             let told = standing.tell(&rule, at_ms, |_| false).into_iter();
@@ -376,7 +376,7 @@ fn changes_are_not_judged_without_earlier_data() {
                 from_ms: at_ms - MINUTE_MS,
                 minutes: 1,
                 open_minutes: 0,
-                uncounted: Vec::new(),
+                incomplete: Vec::new(),
                 series: vec![Series { group: Group::new(), seen }],
             };
             watch.pass(&batch, 0, |_, _, _| {});
@@ -526,7 +526,7 @@ proptest! {
             from_ms: from as i64 * MINUTE_MS,
             minutes: to - from,
             open_minutes: 0,
-            uncounted: Vec::new(),
+            incomplete: Vec::new(),
             series: vec![
                 of("a", numbers[from..to].iter().map(|n| n.0).collect()),
                 of("b", numbers[from..to].iter().map(|n| n.1).collect())

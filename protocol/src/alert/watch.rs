@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::condition::{Finding, Seen, Verdict};
 use super::group_state::{GroupState, Transition};
 use super::standing::Standing;
-use super::{Group, Rule, Terms, UncountedLook};
+use super::{Group, IncompleteLook, Rule, Terms};
 use crate::time::{Grain, MINUTE_MS};
 
 /// The data of one group: for each minute, the result for each time range that the rule reads.
@@ -25,13 +25,13 @@ pub struct Batch {
     /// Number of minutes at the end that may still receive events in time.
     pub open_minutes: usize,
     pub series: Vec<Series>,
-    pub uncounted: Vec<UncountedLook>,
+    pub incomplete: Vec<IncompleteLook>,
 }
 
 impl Batch {
     /// The positions of the time ranges that may lack events for the minute that ends at `end_ms`.
     pub fn lacking_at(&self, end_ms: i64) -> Vec<usize> {
-        self.uncounted.iter().filter(|of| of.ends.contains(&end_ms)).map(|of| of.look).collect()
+        self.incomplete.iter().filter(|of| of.ends.contains(&end_ms)).map(|of| of.look).collect()
     }
 }
 
@@ -44,9 +44,9 @@ pub struct Watch<'a> {
     pub is_young: bool,
     /// Set if uncounted time kept the last minute from being judged for some group. Of all that
     /// the rule needs, this ends last.
-    pub waits_for: Option<UncountedLook>,
+    pub waits_for: Option<IncompleteLook>,
     /// Like `waits_for`, but also if the last minute had a verdict that no events could change.
-    pub lacks: Option<UncountedLook>,
+    pub lacks: Option<IncompleteLook>,
     groups: BTreeMap<Group, GroupState>,
     awaits_first: bool,
     /// Whether the minutes are from before the rule existed.
@@ -161,7 +161,7 @@ impl<'a> Watch<'a> {
             };
             *is_young = terms.history_ms() > 0 && !read.values().any(has_history);
             let is_unjudged = |group: &Group| judge(group, last).verdict == Verdict::NotJudged;
-            let needed = batch.uncounted.iter().filter(|of| terms.needs(of.look));
+            let needed = batch.incomplete.iter().filter(|of| terms.needs(of.look));
             *lacks = needed.max_by_key(|of| of.ends.end).filter(|_| is_blind(last)).cloned();
             *waits_for =
                 lacks.clone().filter(|_| groups.is_empty() || groups.keys().any(is_unjudged));

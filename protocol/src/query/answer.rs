@@ -1,22 +1,24 @@
 //! Turns the answers of the shards into the answer for the client: `PartialAnswer -> Answer`, with
 //! a [`Receipt`].
 
+mod receipt;
+
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+use self::receipt::SOURCES;
+pub use self::receipt::{Covered, LateOpen, Lost, Receipt, ShardsAnswered, Uncounted};
 use super::GroupKey;
-use super::gap::{self, GAPS_MAX, Gap};
-use super::request::{ShardQuery, TimeRange};
+use super::gap::Gap;
+use super::request::ShardQuery;
 use crate::aggregate::{Accumulator, Extra};
 use crate::error::{ErrorCode, Problem};
 use crate::hash::ShardId;
-use crate::time::rfc3339;
 
 /// Names of the headers that carry the receipt and the cursor when an answer is not a JSON object.
 pub const RECEIPT_HEADER: &str = "tallymesh-receipt";
@@ -108,9 +110,6 @@ pub struct Tiers {
     pub cold: bool,
 }
 
-/// The names of sources, in the order in which a receipt lists them.
-const SOURCES: [&str; 5] = ["hot", "warm", "cold", "rows", "raw"];
-
 impl Tiers {
     pub fn has_files(self) -> bool {
         self.warm || self.cold
@@ -179,249 +178,6 @@ impl OtherEvents {
         self.counted += other.counted;
         self.unjudged += other.unjudged;
         self.names_beyond |= other.names_beyond;
-    }
-}
-
-/// How many shards contributed to a result.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ShardsAnswered {
-    /// Number of shards that were queried.
-    pub asked: u32,
-    /// Number of shards that responded.
-    pub answered: u32,
-}
-
-/// The time range that a value covers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Covered {
-    /// Start of the range.
-    #[schema(format = DateTime)]
-    pub from: String,
-    /// End of the range, exclusive.
-    #[schema(format = DateTime)]
-    pub to: String,
-}
-
-impl Covered {
-    pub fn of(range: TimeRange) -> Self {
-        Self { from: rfc3339(range.from_ms), to: rfc3339(range.to_ms) }
-    }
-}
-
-/// Closed windows that late events have reopened.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LateOpen {
-    /// Number of reopened one-minute windows.
-    pub windows: u64,
-    /// Start of the oldest reopened window.
-    #[schema(format = DateTime)]
-    pub oldest: String,
-}
-
-/// What a result covers, and how fresh and accurate it is.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(description = "What a result covers, and how fresh and accurate it is.")]
-pub struct Receipt {
-    /// Whether every queried shard responded and included every acknowledged write in the range.
-    pub complete: bool,
-    /// Whether nothing but `archived` keeps the result from being complete. Only formulas need
-    /// this, so it is not sent.
-    #[serde(skip)]
-    pub lacks_only_gaps: bool,
-    /// Start of the time range that was read.
-    #[schema(format = DateTime)]
-    pub from: String,
-    /// End of the time range, exclusive.
-    #[schema(format = DateTime)]
-    pub to: String,
-    /// Whether the range that was read differs from the requested range. If no stored window
-    /// boundary falls on the requested time, the nearest one is used, so days in a daily result may
-    /// start at a different hour. Each row's `covers` field gives the time range it actually
-    /// covers; display it alongside the value.
-    #[serde(default)]
-    pub rounded: bool,
-    /// The earlier range used for the comparison (`compare`). It has the same length as the elapsed
-    /// part of the requested range. Absent without `compare`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
-    pub compared: Option<Covered>,
-    pub shards: ShardsAnswered,
-    /// Times whose files were moved to an archive and could not be read, oldest first, in at most
-    /// 64 entries (4 in a header). Steps that they touch have no values. A result without `step`
-    /// counts everything else. Absent if there are none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    pub archived: Vec<Gap>,
-    /// Times that a metric has not counted, because their events arrived before it was defined.
-    /// Values for these times may be too low, or 0. Absent if there are none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    pub uncounted: Vec<Uncounted>,
-    /// The time in which events may be missing, because nodes were lost for good
-    /// (`/v1/cluster/losses`). Absent if there is none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
-    pub lost: Option<Lost>,
-    /// Event time up to which all on-time events have been counted. It never moves backwards. Null
-    /// if no event has ever arrived.
-    #[schema(required, format = DateTime)]
-    pub watermark: Option<String>,
-    /// Windows before the watermark that late events have reopened, as far as this node knows. Null
-    /// if there are none.
-    #[serde(default)]
-    #[schema(required)]
-    pub late_open: Option<LateOpen>,
-    /// Age of the oldest shard state that was read, in milliseconds.
-    pub freshness_ms: u64,
-    /// Relative error by value name, such as 0.01 for 1%. 0 means exact.
-    pub error: BTreeMap<String, f64>,
-    /// Share of events kept by sampling (`sampling`), if it affects this query. 1 means that all
-    /// events were kept. Counts and sums are scaled up to all events: with n stored events
-    /// (`agg=events`), their relative error is about 2 / √n. `users` and `sessions` count only the
-    /// stored events.
-    pub sampled: f64,
-    /// Share of the events in this result, or possibly missing from it, whose dimension values or
-    /// names were not stored because they exceeded the cardinality budget. In a grouped result,
-    /// they form the `__other__` group. Filters exclude them because it is unknown whether they
-    /// match; only a filter on `__other__` itself selects them. If a filtered result counts c
-    /// events, the true count is between c and c / (1 - share). The share is 0 if the result does
-    /// not depend on anything that was not stored: a metric's total is exact regardless of the
-    /// budget, as long as its name was always stored. For a comparison, this is the larger share of
-    /// the two ranges.
-    pub other_share: f64,
-    /// Where the data was read from. Aggregated windows are `hot` (in memory), `warm` (in files
-    /// beside the shards) or `cold` (in files of the store). `raw` stands for raw events, and
-    /// `rows` for the journey rows from which people are counted.
-    pub sources: Vec<String>,
-    /// Width of the widest windows that were read.
-    #[schema(value_type = crate::time::Grain)]
-    pub grain: String,
-    /// Age of the cached result, in milliseconds. Null if the result did not come from the cache.
-    #[schema(required)]
-    pub cache_age_ms: Option<u64>,
-    /// Duration of the query, in milliseconds.
-    pub took_ms: u64,
-}
-
-/// The part of a query's range in which a metric may lack events from before its definition.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-pub struct Uncounted {
-    /// Name of the metric.
-    pub metric: String,
-    /// Start of the first such time.
-    #[schema(format = DateTime)]
-    pub from: String,
-    /// End of the last such time. The rest of the range is counted.
-    #[schema(format = DateTime)]
-    pub to: String,
-    /// The shell command that counts the past, as far as its raw events are kept.
-    pub backfill: String,
-}
-
-impl Uncounted {
-    pub fn new(metric: &str, from_ms: i64, to_ms: i64) -> Self {
-        let is_plain = metric.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
-        let word = if is_plain {
-            metric.to_owned()
-        } else {
-            format!("'{}'", metric.replace('\'', r"'\''"))
-        };
-        Self {
-            metric: metric.to_owned(),
-            from: rfc3339(from_ms),
-            to: rfc3339(to_ms),
-            backfill: format!("tallymesh replay --metric {word}"),
-        }
-    }
-
-    /// A sentence for those who do not see the receipt.
-    pub fn warning(&self) -> String {
-        let Self { metric, to, backfill, .. } = self;
-        format!(
-            "`{metric}` may be too low before {to}, because events arrived before it was defined; \
-             to count those that are kept: {backfill}"
-        )
-    }
-}
-
-/// A time in which acknowledged events may be missing, because nodes were lost for good.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Lost {
-    /// Start of the first such time.
-    #[schema(format = DateTime)]
-    pub from: String,
-    /// End of the last such time.
-    #[schema(format = DateTime)]
-    pub to: String,
-}
-
-impl Lost {
-    /// The span of some times in UTC milliseconds. `None` if they are all empty.
-    pub fn spanning(times: impl Iterator<Item = Range<i64>>) -> Option<Self> {
-        let all = times
-            .filter(|time| !time.is_empty())
-            .reduce(|all, time| all.start.min(time.start)..all.end.max(time.end))?;
-        Some(Self { from: rfc3339(all.start), to: rfc3339(all.end) })
-    }
-
-    /// A sentence for those who do not see the receipt.
-    pub fn warning(&self) -> String {
-        let Self { from, to } = self;
-        // In SQL's receipts, a loss of all time begins in 1970.
-        let time = if *from == rfc3339(0) {
-            format!("before {to}")
-        } else {
-            format!("from {from} to {to}")
-        };
-        format!("events {time} may be missing, because nodes were lost: tallymesh cluster losses")
-    }
-}
-
-impl Receipt {
-    /// Whether every shard answered and could read all its files. If not, the same query may give
-    /// more later, and the values must not be combined with those of another answer.
-    pub fn has_read_all(&self) -> bool {
-        self.shards.answered == self.shards.asked && self.archived.is_empty()
-    }
-
-    /// Combines the receipts of two answers for the same range, where `second` was read later. The
-    /// result gives the weaker guarantee of the two.
-    pub fn then(self, second: Self) -> Self {
-        let width = |grain: &str| ["1m", "1h", "1d"].iter().position(|known| *known == grain);
-        let (mut error, mut sources) = (self.error, self.sources);
-        error.extend(second.error);
-        sources.extend(second.sources);
-        sources.sort_unstable();
-        sources.dedup();
-        sources.sort_by_key(|source| SOURCES.iter().position(|known| known == source));
-        let uncounted: BTreeSet<_> = self.uncounted.into_iter().chain(second.uncounted).collect();
-        Self {
-            uncounted: uncounted.into_iter().collect(),
-            lost: self.lost.or(second.lost),
-            complete: self.complete && second.complete,
-            lacks_only_gaps: false,
-            rounded: self.rounded || second.rounded,
-            shards: if self.shards.answered < second.shards.answered {
-                self.shards
-            } else {
-                second.shards
-            },
-            archived: gap::bounded([self.archived, second.archived].concat(), GAPS_MAX),
-            // Watermarks only advance, so the first one is the lower.
-            watermark: self.watermark,
-            freshness_ms: (self.freshness_ms + second.took_ms).max(second.freshness_ms),
-            error,
-            sampled: self.sampled.min(second.sampled),
-            other_share: self.other_share.max(second.other_share),
-            sources,
-            grain: if width(&self.grain) > width(&second.grain) {
-                self.grain
-            } else {
-                second.grain
-            },
-            took_ms: self.took_ms + second.took_ms,
-            ..second
-        }
     }
 }
 

@@ -22,13 +22,13 @@ use deleted::DeletedIn;
 pub const ASK: &str = "/ask";
 pub const DESCRIBE: &str = "/describe";
 /// Paths at which the node answers [`Find`], [`Read`], [`Count`], [`Delegate`], [`Fetch`] and
-/// [`NoteUncounted`].
+/// [`NoteIncomplete`].
 pub const FIND: &str = "/find";
 pub const READ: &str = "/read";
 pub const COUNT: &str = "/count";
 pub const DELEGATE: &str = "/delegate";
 pub const FETCH: &str = "/fetch";
-pub const NOTE_UNCOUNTED: &str = "/note_uncounted";
+pub const NOTE_INCOMPLETE: &str = "/note_incomplete";
 
 /// Beginning of the error message if a statement names a column that the table lacks.
 pub const NO_COLUMN: &str = "there is no column";
@@ -171,9 +171,9 @@ pub struct UncountedTime {
 /// Tells the node which of [`SqlStatement::uncounted`] and [`SqlStatement::lost`] belong in the
 /// receipt, in the same order. The answer is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NoteUncounted {
+pub struct NoteIncomplete {
     pub number: u64,
-    pub times: Vec<UncountedTime>,
+    pub uncounted: Vec<UncountedTime>,
     pub lost: Vec<Range<i64>>,
 }
 

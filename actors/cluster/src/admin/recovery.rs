@@ -17,7 +17,7 @@ use crate::messages::{Ask, LastLog};
 use crate::meta::MetaCommand;
 use crate::meta::audit::{Author, with_audit_entry};
 use crate::meta::group::META;
-use crate::meta::losses::Loss;
+use crate::meta::losses::{Loss, Losses};
 
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -260,7 +260,7 @@ impl Cluster {
         let id = state.epoch.max(before + 1);
         let loss = Loss { at_ms: self.inner.clock.wall_ms(), shards };
         self.propose(loss.record(id, by), PROPOSE_TIMEOUT).await?;
-        meta.has_heard(|state| state.losses().contains_key(&id)).await;
+        meta.has_heard(|state| Losses::of(state).contains_key(&id)).await;
         Ok(())
     }
 }

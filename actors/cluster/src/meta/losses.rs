@@ -4,7 +4,7 @@
 //! Losses are [documents](super::documents) of the default tenant, and concern all tenants.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
@@ -62,29 +62,37 @@ fn change(id: u32, by: &Author, at_ms: i64) -> DocumentChange {
     }
 }
 
-impl MetaState {
-    /// The losses that nobody has dismissed, by id.
-    pub fn losses(&self) -> BTreeMap<u32, Loss> {
-        let documents = self.documents.of(DEFAULT_TENANT, KIND);
-        documents
-            .filter_map(|(id, document)| {
-                Some((id.parse().ok()?, serde_json::from_str(&document.newest.body).ok()?))
-            })
-            .collect()
+/// The losses that nobody has dismissed, by id.
+#[derive(Debug)]
+pub struct Losses(BTreeMap<u32, Loss>);
+
+impl Losses {
+    /// Parses the documents. Requests take the result from `Agreed`, which does this once.
+    pub fn of(state: &MetaState) -> Self {
+        let losses = state.documents.of(DEFAULT_TENANT, KIND).filter_map(|(id, document)| {
+            Some((id.parse().ok()?, serde_json::from_str(&document.newest.body).ok()?))
+        });
+        Self(losses.collect())
     }
 
     /// The id of the latest loss that concerns a shard.
-    pub fn latest_loss(&self, shard: ShardId) -> Option<u32> {
-        let mut losses = self.losses().into_iter();
-        losses.rfind(|(_, loss)| loss.shards.contains_key(&shard.0)).map(|(id, _)| id)
+    pub fn latest_of(&self, shard: ShardId) -> Option<u32> {
+        self.iter().rfind(|(_, loss)| loss.shards.contains_key(&shard.0)).map(|(id, _)| *id)
     }
 
     /// The part of some event times that losses affect.
-    pub fn lost_within(&self, reads: impl IntoIterator<Item = Range<i64>>) -> Option<Lost> {
-        let losses = self.losses();
+    pub fn within(&self, reads: impl IntoIterator<Item = Range<i64>>) -> Option<Lost> {
         Lost::spanning(reads.into_iter().flat_map(|read| {
-            let lost = losses.values().map(Loss::times);
+            let lost = self.values().map(Loss::times);
             lost.map(move |lost| lost.start.max(read.start)..lost.end.min(read.end))
         }))
+    }
+}
+
+impl Deref for Losses {
+    type Target = BTreeMap<u32, Loss>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
     }
 }

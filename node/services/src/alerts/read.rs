@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tallymesh_actors::Agreed;
 use tallymesh_protocol::aggregate::Accumulator;
-use tallymesh_protocol::alert::{Batch, Group, Look, Part, Seen, Series, Terms, UncountedLook};
+use tallymesh_protocol::alert::{Batch, Group, IncompleteLook, Look, Part, Seen, Series, Terms};
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::merge::{Merged, value_of};
@@ -45,13 +45,13 @@ impl Minutes {
         self.from_ms + MINUTE_MS + minute as i64 * self.step_ms
     }
 
-    fn batch(self, series: Vec<Series>, uncounted: Vec<UncountedLook>) -> Batch {
+    fn batch(self, series: Vec<Series>, incomplete: Vec<IncompleteLook>) -> Batch {
         Batch {
             from_ms: self.from_ms,
             minutes: self.count,
             open_minutes: self.open,
             series,
-            uncounted,
+            incomplete,
         }
     }
 }
@@ -142,26 +142,26 @@ pub async fn read(
         let queries = if look.of == Part::Per { terms.per.as_slice() } else { &figures[..] };
         queries.iter().map(move |query| (query.metric.as_str(), at, *look))
     });
-    let batch = minutes.batch(series, uncounted(run, &before, reads));
+    let batch = minutes.batch(series, incomplete(run, &before, reads));
     Ok(Found { batch, unknown: reader.unknown, warning: reader.warning, expired: None })
 }
 
 /// Finds the minutes for which time ranges (metric, position, range) read uncounted or lost time.
 /// The states from `before` and after the reading both count, because a replay may have ended in
 /// between, or a definition may have taken the name of an event.
-fn uncounted<'a>(
+fn incomplete<'a>(
     run: &Run,
     before: &Agreed,
     reads: impl Iterator<Item = (&'a str, usize, Look)>,
-) -> Vec<UncountedLook> {
+) -> Vec<IncompleteLook> {
     let (after, tenant, mut found) = (run.service().agreed(), &run.caller().tenant, Vec::new());
-    let losses = after.state().losses();
+    let losses = after.losses();
     for (metric, at, look) in reads {
         let lost = losses.values().map(|loss| look.ends_that_read(&loss.times()));
-        found.extend(lost.map(|ends| UncountedLook { metric: None, look: at, ends }));
+        found.extend(lost.map(|ends| IncompleteLook { metric: None, look: at, ends }));
         let before = before.state().uncounted.of(tenant, metric);
         let missed = before.or_else(|| after.state().uncounted.of(tenant, metric));
-        found.extend(missed.iter().flat_map(|missed| &missed.times).map(|times| UncountedLook {
+        found.extend(missed.iter().flat_map(|missed| &missed.times).map(|times| IncompleteLook {
             metric: Some(metric.to_owned()),
             look: at,
             ends: look.ends_that_read(times),
@@ -233,7 +233,7 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     }
     let series = seen.into_iter().map(|(group, seen)| Series { group, seen }).collect();
     let reads = reads.iter().map(|(metric, look)| (metric.as_str(), 0, *look));
-    let batch = minutes.batch(series, uncounted(run, &before, reads));
+    let batch = minutes.batch(series, incomplete(run, &before, reads));
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
     Ok(Found { batch, unknown, warning: None, expired: None })

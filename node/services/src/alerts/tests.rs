@@ -61,7 +61,7 @@ fn judged(rule: Value, counts: &[f64], per: &[f64]) -> Vec<i64> {
             from_ms: 0,
             minutes,
             open_minutes: 0,
-            uncounted: Vec::new(),
+            incomplete: Vec::new(),
             series: vec![Series { group: Group::new(), seen }],
         },
         0,

@@ -118,7 +118,7 @@ pub async fn run(app: &App, caller: &Caller, rule: Rule, range_ms: i64) -> Resul
             incidents.extend(watch.standing.open.take());
             let young = if watch.is_young {
                 let until_ms = history::judged_from(&run, &terms, to_ms, now_ms).await?;
-                let counted_ms = watch.waits_for.map(|uncounted| uncounted.ends.end);
+                let counted_ms = watch.waits_for.map(|look| look.ends.end);
                 let until_ms = until_ms.max(counted_ms).filter(|until_ms| *until_ms < i64::MAX);
                 Some(Young { needs: terms.history(), until_ms })
             } else {

@@ -115,7 +115,7 @@ impl CacheKey {
                 settings: agreed.state().settings_version,
                 definitions: agreed.settings().definitions_version,
                 uncounted: agreed.state().uncounted.changes,
-                losses: agreed.state().losses().len(),
+                losses: agreed.losses().len(),
             },
             ranges: std::iter::once(prepared.current.reads()).chain(earlier).collect(),
             is_closed: prepared.current.plan.range.to_ms <= closed_ms,

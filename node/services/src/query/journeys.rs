@@ -225,7 +225,7 @@ impl Run {
         let (gathered, later) = self.gather_range(asked, partial).await?;
         let mut gathered = self.with_owners(gathered, asked).await?;
         let read = asked.from_ms..asked.to_ms.saturating_add(1);
-        gathered.all.found.is_cut |= self.service().agreed().state().lost_within([read]).is_some();
+        gathered.all.found.is_cut |= self.service().agreed().losses().within([read]).is_some();
         Ok((gathered, later))
     }
 

@@ -125,7 +125,7 @@ impl Run {
     /// The time that a query reads, and of which a recovery may have lost events.
     fn lost(&self, prepared: &Arc<PreparedQuery>) -> Option<Lost> {
         let reads = ranges_of(prepared).map(|(_, range)| range.reads());
-        self.service.agreed().state().lost_within(reads.map(|read| read.from_ms..read.to_ms))
+        self.service.agreed().losses().within(reads.map(|read| read.from_ms..read.to_ms))
     }
 
     /// Warnings about [`Uncounted`] and [`Lost`] time, for the answers that have no receipt.
@@ -367,7 +367,7 @@ impl Run {
         let names_beyond = events.iter().any(|name| name == OTHER);
         let mut problem =
             unknown_metric(metric, events.iter().map(String::as_str).chain(defined), names_beyond);
-        if !self.service.agreed().state().losses().is_empty() {
+        if !self.service.agreed().losses().is_empty() {
             problem.detail.push_str("; its events may have been lost: tallymesh cluster losses");
         }
         problem
@@ -388,7 +388,7 @@ impl Run {
         );
         let mut page = prepared.page(shards, answers, self.age().as_millis() as u64)?;
         let read = prepared.range.from_ms..prepared.range.to_ms;
-        page.receipt.lost = self.service.agreed().state().lost_within([read]);
+        page.receipt.lost = self.service.agreed().losses().within([read]);
         let is_all = page.cursor.is_none() && page.receipt.complete && page.receipt.lost.is_none();
         let Some(name) = prepared.event.as_ref().filter(|_| is_all && page.data.is_empty()) else {
             return Ok(page);

@@ -38,8 +38,8 @@ use tallymesh_lake::events::columns;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::sql::{
-    ASK, DESCRIBE, Format, Kind, NO_COLUMN, NoteUncounted, PgClient, PropertyColumn, RetainedSince,
-    SqlStatement, Table, Windows, short_name,
+    ASK, DESCRIBE, Format, Kind, NO_COLUMN, NoteIncomplete, PgClient, PropertyColumn,
+    RetainedSince, SqlStatement, Table, Windows, short_name,
 };
 use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
@@ -108,7 +108,7 @@ struct Lease {
     /// Receipts of the aggregates that the shards computed, by table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
     /// The times that the statement reads, and that their metrics have not counted.
-    uncounted: Mutex<NoteUncounted>,
+    incomplete: Mutex<NoteIncomplete>,
     /// The statement as it was sent to the process.
     asked: Mutex<Option<SqlStatement>>,
     /// The fragments that other nodes run for this query: the member, and the fragment's number on
@@ -335,7 +335,7 @@ impl Sql {
             until,
             found: tokio::sync::Mutex::default(),
             counted: Mutex::default(),
-            uncounted: Mutex::default(),
+            incomplete: Mutex::default(),
             asked: Mutex::default(),
             delegated: Mutex::default(),
         });

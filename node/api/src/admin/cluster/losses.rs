@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use serde::Serialize;
 use tallymesh_cluster::AdminError;
-use tallymesh_cluster::meta::losses::Loss;
+use tallymesh_cluster::meta::losses::{self, Loss};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
@@ -36,9 +36,9 @@ pub struct RecordedLoss {
     shards: Vec<u16>,
 }
 
-fn shown((id, loss): (u32, Loss)) -> RecordedLoss {
+fn shown((&id, loss): (&u32, &Loss)) -> RecordedLoss {
     let (from, to) = (loss.since_ms().map(rfc3339), rfc3339(loss.at_ms));
-    RecordedLoss { id, from, to, shards: loss.shards.into_keys().collect() }
+    RecordedLoss { id, from, to, shards: loss.shards.keys().copied().collect() }
 }
 
 /// List losses
@@ -48,7 +48,7 @@ fn shown((id, loss): (u32, Loss)) -> RecordedLoss {
 #[utoipa::path(get, path = "/v1/cluster/losses", operation_id = "list_losses", tag = "operations",
     responses((status = 200, description = "All losses.", body = Losses), PageProblems))]
 pub async fn list(State(app): State<AppState>) -> Json<Losses> {
-    Json(Losses { data: app.router.agreed().state().losses().into_iter().map(shown).collect() })
+    Json(Losses { data: app.router.agreed().losses().iter().map(shown).collect() })
 }
 
 /// Dismiss a loss
@@ -68,13 +68,14 @@ pub async fn dismiss(
     Path(id): Path<String>,
 ) -> Result<Json<RecordedLoss>, HttpProblem> {
     let (router, by) = (&app.router, caller.author());
-    let found = id.parse().ok().and_then(|id| router.agreed().state().losses().remove_entry(&id));
-    let (id, loss) = found.ok_or_else(|| {
+    let agreed = router.agreed();
+    let found = id.parse().ok().and_then(|id| agreed.losses().get_key_value(&id));
+    let (&id, loss) = found.ok_or_else(|| {
         let detail = "there is no such loss: `tallymesh cluster losses` lists them";
         Problem::new(ErrorCode::NotFound, detail).field("id")
     })?;
     let dismissed = router.change(&by, Loss::dismiss(id, &by, router.clock().wall_ms())).await;
     dismissed.map_err(|why| refused(&app, AdminError(why)))?;
-    router.has_heard(|state| !state.losses().contains_key(&id)).await;
-    Ok(Json(shown((id, loss))))
+    router.has_heard(|state| !losses::Losses::of(state).contains_key(&id)).await;
+    Ok(Json(shown((&id, loss))))
 }

@@ -26,7 +26,7 @@ fn message(kind: Kind) -> Message {
         from_ms: 0,
         minutes: 1,
         open_minutes: 0,
-        uncounted: Vec::new(),
+        incomplete: Vec::new(),
         series: series.into(),
     };
     watch.pass(&batch, 0, |_, _, _| {});

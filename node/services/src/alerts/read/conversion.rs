@@ -51,7 +51,7 @@ pub(super) async fn read(
     let agreed = run.service().agreed();
     // People who began before a loss may have taken their later steps during it.
     let lost = |from_ms, to_ms| {
-        agreed.state().lost_within(std::iter::once(from_ms..to_ms + followed.window_ms))
+        agreed.losses().within(std::iter::once(from_ms..to_ms + followed.window_ms))
     };
     let mut totals = vec![Total::default()];
     for (quarter, from_ms) in (all.from_ms..all.to_ms).step_by(QUARTER_MS as usize).enumerate() {

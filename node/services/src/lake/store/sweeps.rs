@@ -106,7 +106,7 @@ impl History {
         let grace_ms = if self.disk_budget.is_store_short() { SHORT_GRACE_MS } else { GRACE_MS };
         let mut due = orphans.due(now_ms, grace_ms);
         // A node that is behind may not know of a loss.
-        let loss = router.agreed().state().latest_loss(shard);
+        let loss = router.agreed().losses().latest_of(shard);
         if orphans.predates(loss) || !router.has_current_settings() {
             due.clear();
         }
@@ -253,7 +253,7 @@ impl History {
         let before = self.sweeps.load(store, shard).await?;
         // Read the shard's file names again, so that files added in between are never deleted.
         let Some(named) = look(router, shard, Named::of).await else { return Ok(()) };
-        let loss = router.agreed().state().latest_loss(shard);
+        let loss = router.agreed().losses().latest_of(shard);
         if before.predates(loss) && found.len() >= ORPHANS_MAX {
             tracing::warn!(
                 %shard,

@@ -50,26 +50,26 @@ impl Sql {
         let (shards, watermark_ms) =
             (shards.into_iter().max().unwrap_or_default(), watermarks.into_iter().flatten().min());
         let sources: BTreeSet<&String> = found.keys().chain(counted.keys()).collect();
-        let uncounted = lease.uncounted.lock();
-        let by_metric = uncounted.times.chunk_by(|one, next| one.metric == next.metric);
+        let incomplete = lease.incomplete.lock();
+        let by_metric = incomplete.uncounted.chunk_by(|one, next| one.metric == next.metric);
         let span = |times: &[UncountedTime]| {
             Uncounted::new(&times[0].metric, times[0].from_ms, times[times.len() - 1].to_ms)
         };
         Receipt {
-            complete: uncounted.times.is_empty() && uncounted.lost.is_empty(),
+            complete: incomplete.uncounted.is_empty() && incomplete.lost.is_empty(),
             shards: ShardsAnswered { asked: shards, answered: shards },
             watermark: watermark_ms.map(rfc3339),
             sources: sources.into_iter().cloned().collect(),
             counted: counted.keys().cloned().collect(),
             uncounted: by_metric.map(span).collect(),
-            lost: Lost::spanning(uncounted.lost.iter().cloned()),
+            lost: Lost::spanning(incomplete.lost.iter().cloned()),
         }
     }
 
     /// All times of which recoveries may have lost events.
     pub(super) fn lost(&self) -> Vec<Range<i64>> {
-        let losses = self.router.agreed().state().losses();
-        losses.values().map(|loss| loss.since_ms().unwrap_or(0)..loss.at_ms).collect()
+        let agreed = self.router.agreed();
+        agreed.losses().values().map(|loss| loss.since_ms().unwrap_or(0)..loss.at_ms).collect()
     }
 
     /// All times that the metrics of a tenant have not counted.

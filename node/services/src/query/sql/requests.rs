@@ -16,7 +16,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::sql::{
     COUNT, Count, DELEGATE, DROPPED_MAX, Delegate, FETCH, FIND, Fetch, File, Find, Found,
-    NOTE_UNCOUNTED, NoteUncounted, READ, Read,
+    NOTE_INCOMPLETE, NoteIncomplete, READ, Read,
 };
 use tokio::net::UnixStream;
 
@@ -140,10 +140,10 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
             let asked: Fetch = parse(&body)?;
             sql.fetch(&*lease(sql, asked.number)?, asked.fragment).await
         }
-        NOTE_UNCOUNTED => {
-            let asked: NoteUncounted = parse(&body)?;
+        NOTE_INCOMPLETE => {
+            let asked: NoteIncomplete = parse(&body)?;
             let lease = lease(sql, asked.number)?;
-            *lease.uncounted.lock() = asked;
+            *lease.incomplete.lock() = asked;
             Ok(Bytes::new())
         }
         other => Err(Problem::new(ErrorCode::NotFound, format!("there is nothing at {other}"))),

@@ -74,7 +74,7 @@ fn incidents(terms: &Terms, totals: &[f64], ends: std::ops::Range<usize>) -> Vec
     let series = vec![Series { group: Group::new(), seen: seen(terms, totals, ends.clone()) }];
     let mut watch = Watch::resume(terms, Standing::new("t/r"));
     watch.pass(
-        &Batch { from_ms: 0, minutes: ends.len(), open_minutes: 0, uncounted: Vec::new(), series },
+        &Batch { from_ms: 0, minutes: ends.len(), open_minutes: 0, incomplete: Vec::new(), series },
         0,
         |_, _, _| {},
     );

@@ -9,7 +9,7 @@ use crate::query::request::Aggregate;
 
 /// The minutes for which one of a rule's time ranges may lack events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UncountedLook {
+pub struct IncompleteLook {
     /// The metric that was not defined yet. `None` if the events were lost with nodes.
     pub metric: Option<String>,
     /// The position of the time range in [`Terms::looks`].
@@ -140,12 +140,12 @@ mod tests {
 
     /// Adds what a rule does not know if its metric has not counted these times.
     fn missing(terms: &Terms, times: &Range<i64>, batch: Batch) -> Batch {
-        let one = |(look, of): (usize, &Look)| UncountedLook {
+        let one = |(look, of): (usize, &Look)| IncompleteLook {
             metric: Some("a".to_owned()),
             look,
             ends: of.ends_that_read(times),
         };
-        Batch { uncounted: terms.looks().iter().enumerate().map(one).collect(), ..batch }
+        Batch { incomplete: terms.looks().iter().enumerate().map(one).collect(), ..batch }
     }
 
     #[test]
@@ -196,9 +196,10 @@ mod tests {
                 standing.ends_unknown(at_ms);
                 let mut watch = Watch::resume(&terms, standing);
                 let ends = 0..until * MINUTE_MS;
-                let uncounted = vec![UncountedLook { metric: Some("a".to_owned()), look: 0, ends }];
+                let incomplete =
+                    vec![IncompleteLook { metric: Some("a".to_owned()), look: 0, ends }];
                 let from_ms = at_ms - MINUTE_MS;
-                watch.pass(&Batch { from_ms, uncounted, ..batch(0, &[number]) }, 0, |_, _, _| {});
+                watch.pass(&Batch { from_ms, incomplete, ..batch(0, &[number]) }, 0, |_, _, _| {});
                 standing = watch.finish(&rule, &before, at_ms);
             } else {
                 standing.cannot_be_judged(at_ms, "a shard does not answer");

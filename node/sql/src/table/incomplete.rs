@@ -13,7 +13,7 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::logical_expr::expr_rewriter::unnormalize_cols;
 use datafusion::physical_expr::conjunction_opt;
-use tallymesh_protocol::sql::{NoteUncounted, SqlStatement, UncountedTime};
+use tallymesh_protocol::sql::{NoteIncomplete, SqlStatement, UncountedTime};
 
 use crate::table::bounds::Bounds;
 use crate::table::columns::{DEFINED, EVENTS, METRIC};
@@ -24,7 +24,7 @@ pub fn read_by(
     plan: &LogicalPlan,
     asked: &SqlStatement,
     state: &dyn Session,
-) -> Result<Option<NoteUncounted>> {
+) -> Result<Option<NoteIncomplete>> {
     if asked.uncounted.is_empty() && asked.lost.is_empty() {
         return Ok(None);
     }
@@ -49,9 +49,9 @@ pub fn read_by(
         }
         Ok(TreeNodeRecursion::Continue)
     })?;
-    Ok((!uncounted.is_empty() || !lost.is_empty()).then(|| NoteUncounted {
+    Ok((!uncounted.is_empty() || !lost.is_empty()).then(|| NoteIncomplete {
         number: asked.number,
-        times: uncounted.into_iter().cloned().collect(),
+        uncounted: uncounted.into_iter().cloned().collect(),
         lost: lost.into_iter().map(|at| asked.lost[at].clone()).collect(),
     }))
 }
