@@ -284,6 +284,8 @@ pub async fn during(
     findings.check(harm(&load, &mut faults).await);
     load.pause(QUIET).await;
     let cpu_seconds = fleet.cpu_seconds().await;
+    // Taken now, because the final comparison kills all nodes.
+    let changes = load.watch.leader_changes_ms();
     progress.send_modify(|progress| "settling".clone_into(&mut progress.doing));
     load.stop.cancel();
     while let Some(ended) = clients.join_next().await {
@@ -298,7 +300,7 @@ pub async fn during(
     };
     unwatch.cancel();
     while tasks.join_next().await.is_some() {}
-    Ok(report(&load, options, &faults, verdict, resent_at_end, cpu_seconds))
+    Ok(report(&load, options, &faults, &changes, verdict, resent_at_end, cpu_seconds))
 }
 
 async fn clients(load: &Arc<Load>, options: &CampaignOptions) -> Result<JoinSet<()>> {
@@ -419,6 +421,7 @@ fn report(
     load: &Load,
     options: &CampaignOptions,
     faults: &[Fault],
+    changes: &[f64],
     verdict: Verdict,
     resent_at_end: usize,
     cpu_seconds: f64,
@@ -426,15 +429,6 @@ fn report(
     let records = load.records();
     let material =
         Material { records: &records, faults, shards: options.fleet.shards, pace: &load.pace };
-    let mut first = std::collections::BTreeSet::new();
-    // The first leader that is seen for a shard does not count as a leader change.
-    let changes: Vec<f64> = load
-        .watch
-        .changes()
-        .iter()
-        .filter(|change| !first.insert(change.shard))
-        .map(|change| change.at.as_secs_f64() * 1e3)
-        .collect();
     let events = load.ledger.bounds.most(None) as usize;
     let mut findings = load.findings.list();
     let [failed_while_graceful, failed_while_slow] = material.failed_while_graceful();

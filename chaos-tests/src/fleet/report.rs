@@ -50,7 +50,8 @@ pub struct Report {
     pub store: Option<StoreReport>,
     /// Median slowdown of the machine compared with idle.
     pub times_slower: f64,
-    /// Number of leader changes. The next field counts those that no fault explains.
+    /// Number of leader changes while clients were running. The next field counts those that no
+    /// fault explains.
     pub leader_changes: usize,
     pub leader_changes_unexplained: usize,
     pub cpu_seconds: f64,
@@ -191,11 +192,13 @@ impl Material<'_> {
         last.is_some_and(|fault| fault.step.kind.is_graceful())
     }
 
-    /// Whether a fault can explain an event at this time.
+    /// Whether a fault can explain a leader change at this time. Faults of the store cannot.
     pub fn explains(&self, at_ms: f64) -> bool {
-        const AFTERMATH_MS: f64 = 2_000.0;
+        // A node that has returned gets its shards back after three seconds, a few at a time.
+        const AFTERMATH_MS: f64 = 6_000.0;
         self.faults
             .iter()
+            .filter(|fault| !fault.victims.is_empty())
             .any(|fault| at_ms >= fault.began_ms && at_ms <= fault.over_ms + AFTERMATH_MS)
     }
 }

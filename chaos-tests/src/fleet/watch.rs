@@ -22,22 +22,14 @@ const READY_EVERY: Duration = Duration::from_millis(200);
 const LEADERS_EVERY: Duration = Duration::from_millis(500);
 const LOOK_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The first time that a shard was seen with this leader in this term.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
-    pub at: Duration,
-    pub shard: u64,
-    pub term: u64,
-    pub leader: String,
-}
-
 #[derive(Default)]
 struct Seen {
     /// Leaders by shard and term, over the whole run.
     terms: BTreeMap<(u64, u64), String>,
     /// The latest term of each shard, and its leader.
     latest: BTreeMap<u64, (u64, String)>,
-    changes: Vec<Change>,
+    /// When a shard was seen in a later term than before, in milliseconds.
+    changes_ms: Vec<f64>,
 }
 
 pub struct Watch {
@@ -133,12 +125,19 @@ impl Watch {
                 None => {}
             }
             seen.terms.insert((shard, term), leader.clone());
-            if seen.latest.get(&shard).is_none_or(|(latest, _)| *latest < term) {
-                seen.latest.insert(shard, (term, leader.clone()));
-                seen.changes.push(Change { at: self.began.elapsed(), shard, term, leader });
+            if seen.latest.get(&shard).is_none_or(|(latest, _)| *latest < term)
+                && seen.latest.insert(shard, (term, leader)).is_some()
+            {
+                seen.changes_ms.push(self.began.elapsed().as_secs_f64() * 1e3);
             }
         }
         Ok(())
+    }
+
+    /// When shards got a new leader so far, in milliseconds. The first leader that is seen for a
+    /// shard is no change.
+    pub fn leader_changes_ms(&self) -> Vec<f64> {
+        self.seen.lock().changes_ms.clone()
     }
 
     /// Whether the node was ready at the last poll.
@@ -194,11 +193,6 @@ impl Watch {
             .filter(|(_, (_, leader))| leader == name)
             .map(|(shard, _)| *shard)
             .collect()
-    }
-
-    /// All leader changes that were seen.
-    pub fn changes(&self) -> Vec<Change> {
-        self.seen.lock().changes.clone()
     }
 }
 
