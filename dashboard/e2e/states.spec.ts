@@ -160,3 +160,17 @@ test("a cluster without a definition counts features by itself", async ({ page }
     await node.remove();
   }
 });
+
+test("the Cluster page shows the node's warnings", async ({ page }) => {
+  const node = await TestNode.started(["--set", "cardinality.keys_per_metric=1"]);
+  try {
+    await page.goto(`${node.url}/cluster`);
+    const warnings = page.getByRole("region", { name: "Needs attention" });
+    await expect(page.getByRole("region", { name: "Nodes" })).toBeVisible();
+    await expect(warnings).toHaveCount(0);
+    await node.send(Array.from({ length: 200 }, (_, i) => ({ event: "click", source: `s${i}` })));
+    await expect(warnings).toContainText("over the cardinality budget");
+  } finally {
+    await node.remove();
+  }
+});

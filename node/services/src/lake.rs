@@ -242,7 +242,7 @@ impl History {
             )
         });
         let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
-        let of_disk = of_disk.chain(self.disk_budget.sweep_warning());
+        let of_disk = of_disk.chain(self.disk_budget.sweep_warning()).chain(self.sweeps.warning());
         let of_files = self.maintenance.warnings().into_iter().chain(self.upload_retries.warning());
         duplicate.into_iter().chain(self.access.warning()).chain(of_files).chain(of_disk).collect()
     }

@@ -83,6 +83,8 @@ export const clusterSchema = z.object({
   hot_events: z
     .array(z.object({ event: z.string(), shards: z.number(), from: z.string().nullable() }))
     .optional(),
+  /** What needs attention according to the node that answers; older nodes omit this. */
+  warnings: z.array(z.string()).optional(),
   /** The latest first. */
   takeovers: z.array(
     z.object({

@@ -1,4 +1,5 @@
 import { useQuery } from "@tanstack/react-query";
+import { TriangleAlert } from "lucide-react";
 import { useEffect, useState } from "react";
 import { cluster } from "../../api/cluster/cluster";
 import { type Gauges, gauges, rate } from "../../api/cluster/gauges";
@@ -47,6 +48,11 @@ export function Cluster() {
   return (
     <div className="flex flex-col gap-4">
       <h1 className="sr-only">Cluster</h1>
+      {state.data.warnings?.length ? (
+        <Panel title="Needs attention" hint="As this node sees it" staleSinceMs={stale} tz={tz}>
+          <Warnings warnings={state.data.warnings} />
+        </Panel>
+      ) : null}
       <Figures
         before={readings[0] ?? null}
         now={readings.at(-1) ?? null}
@@ -100,6 +106,19 @@ export function Cluster() {
         <ShardTable state={state.data} tz={tz} />
       </Panel>
     </div>
+  );
+}
+
+function Warnings({ warnings }: { warnings: string[] }) {
+  return (
+    <ul className="flex flex-col gap-2 text-sm">
+      {[...new Set(warnings)].map((warning) => (
+        <li key={warning} className="flex gap-2">
+          <TriangleAlert aria-hidden className="mt-0.5 size-4 shrink-0 text-warn" />
+          <p className="min-w-0 break-words first-letter:uppercase">{warning}</p>
+        </li>
+      ))}
+    </ul>
   );
 }
 

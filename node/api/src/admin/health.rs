@@ -7,10 +7,11 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use serde::Serialize;
+use tallymesh_cluster::meta::losses::Loss;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::named_shards;
-use tallymesh_protocol::time::rfc3339;
+use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use tallymesh_replica::ShardStatus;
 use tallymesh_storage::shard::MetricInfo;
 use utoipa::ToSchema;
@@ -53,8 +54,9 @@ struct Health {
     reasons: Vec<String>,
     /// Issues that need attention even though the node is working: metrics over their cardinality
     /// budget, clock skew, a failing ClickHouse export or history store, a failed backup, a
-    /// deletion blocked on a file, or a proxy that hides visitors' addresses. Warnings do not
-    /// affect the status, because any client can push a metric over its budget.
+    /// deletion blocked on a file, a recent loss of events, or a proxy that hides visitors'
+    /// addresses. Warnings do not affect the status, because any client can push a metric over its
+    /// budget.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     warnings: Vec<String>,
@@ -166,37 +168,17 @@ impl Health {
         if app.life.is_draining() {
             reasons.push("the node is shutting down".to_owned());
         }
-        let audit = super::audit::trouble(app);
-        reasons.extend(
-            audit
-                .iter()
-                .filter(|(_, concerns_answers)| *concerns_answers)
-                .map(|(told, _)| told.clone()),
-        );
+        let audit = super::audit::trouble(app).filter(|(_, concerns_answers)| *concerns_answers);
+        reasons.extend(audit.map(|(told, _)| told));
         let status = match (reasons.is_empty(), leading > 0 && can_write.is_ok()) {
             (true, _) => Status::Ok,
             (false, false) => Status::Failing,
             (false, true) => Status::Degraded,
         };
-        let clickhouse = app.clickhouse.iter().flat_map(|export| export.warnings());
-        let clickhouse = clickhouse
-            .chain(audit.filter(|(_, concerns_answers)| !concerns_answers).map(|(told, _)| told));
-        let visitors = app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms()));
         Self {
             status,
             reasons,
-            warnings: clock_is_off(app)
-                .into_iter()
-                .chain(app.router.local().log_time_warning(&*app.router.clock()))
-                .chain(clickhouse)
-                .chain(of_history(app))
-                .chain(app.router.journey_warnings())
-                .chain(visitors)
-                .chain(app.backups.warning())
-                .chain(unreadable_files::warnings(app.router.agreed().state()))
-                .chain(forgotten::warnings(app.router.agreed().state()))
-                .chain(over_budget(app))
-                .collect(),
+            warnings: warnings(app),
             unreached: app.router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default(),
             buffered_events: Some(shards.iter().map(|s| s.unsaved_events).sum()),
             last_flush: shards.iter().filter_map(|s| s.last_snapshot_ms).max().map(rfc3339),
@@ -211,9 +193,48 @@ impl Health {
     }
 }
 
+/// The `warnings` of `/health`.
+pub(super) fn warnings(app: &App) -> Vec<String> {
+    let agreed = app.router.agreed();
+    let audit = super::audit::trouble(app).filter(|(_, concerns_answers)| !concerns_answers);
+    recent_losses(app)
+        .into_iter()
+        .chain(clock_is_off(app))
+        .chain(app.router.local().log_time_warning(&*app.router.clock()))
+        .chain(app.clickhouse.iter().flat_map(|export| export.warnings()))
+        .chain(audit.map(|(told, _)| told))
+        .chain(of_history(app))
+        .chain(app.router.journey_warnings())
+        .chain(app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms())))
+        .chain(app.backups.warning())
+        .chain(unreadable_files::warnings(agreed.state()))
+        .chain(forgotten::warnings(agreed.state()))
+        .chain(over_budget(app))
+        .collect()
+}
+
+/// How long after a recovery its loss is a warning. A loss whose events are gone for good is never
+/// dismissed, and a warning that never ends would hide new ones from monitors.
+const LOSS_WARNING_MS: i64 = 30 * DAY_MS;
+
+fn recent_losses(app: &App) -> Vec<String> {
+    let agreed = app.router.agreed();
+    let recent =
+        agreed.losses().values().filter(|loss| app.now_ms() - loss.at_ms < LOSS_WARNING_MS);
+    let warning = |loss: &Loss| {
+        let shards: Vec<u16> = loss.shards.keys().copied().collect();
+        format!(
+            "{} may have lost events from before the recovery at {}: tallymesh cluster losses",
+            named_shards(&shards),
+            rfc3339(loss.at_ms)
+        )
+    };
+    recent.map(warning).collect()
+}
+
 /// Lets a monitor notice the warnings that have no metric of their own.
 pub(super) fn expose(app: &App, out: &mut Exposition) {
-    let (help, warnings) = ("Number of warnings in `/health`.", Health::of(app).warnings.len());
+    let (help, warnings) = ("Number of warnings in `/health`.", warnings(app).len());
     out.single("tallymesh_health_warnings", Kind::Gauge, help, warnings as f64);
 }
 

@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 
 use self::shards::{ClusterShard, of_shard, of_single_node};
 use crate::admin::backups::{self, Backup};
+use crate::admin::health;
 use crate::clickhouse::Progress;
 use crate::lake::tables::TableStatus;
 use crate::openapi::PageProblems;
@@ -55,6 +56,8 @@ pub struct Cluster {
     /// The most recent takeovers of a node's shards by other nodes, newest first, at most 20. Empty
     /// in a single-node deployment.
     takeovers: Vec<ClusterTakeover>,
+    /// What needs attention according to this node: the `warnings` of its `/health`.
+    warnings: Vec<String>,
 }
 
 /// An event name that is spread across several shards. Otherwise, all of its events that have no
@@ -284,6 +287,7 @@ fn single_node(app: &App) -> Cluster {
         last_backup: backups::last(app),
         hot_events: hot_events(app),
         takeovers: Vec::new(),
+        warnings: health::warnings(app),
     }
 }
 
@@ -325,6 +329,7 @@ fn of_cluster(app: &App, view: ClusterView) -> Cluster {
         last_backup: backups::last(app),
         hot_events: hot_events(app),
         takeovers: view.takeovers.iter().map(|takeover| of_takeover(takeover, &name)).collect(),
+        warnings: health::warnings(app),
     }
 }
 

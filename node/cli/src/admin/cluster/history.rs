@@ -56,7 +56,8 @@ pub fn history(cluster: &Cluster, paint: Paint) -> String {
             |at| format!("last written {at}"),
         );
         lines.push(printable(&format!("{place}: {last}, {} waiting", size(waiting))));
-        lines.extend(failure.as_ref().map(|why| {
+        // The failure is among the warnings, unless the node is too old to send any.
+        lines.extend(failure.as_ref().filter(|_| cluster.warnings.is_empty()).map(|why| {
             paint.yellow(&printable(&format!("it cannot be written to at the moment: {why}")))
         }));
     }

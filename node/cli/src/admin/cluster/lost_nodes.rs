@@ -177,10 +177,15 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         recovered.node
     );
     if !awaited.is_empty() {
-        eprintln!(
-            "Answers that may lack events say so until you dismiss the loss: tallymesh cluster \
-             losses"
-        );
+        // Old nodes do not record losses.
+        let losses = client.get_json::<serde_json::Value>("/v1/cluster/losses", &[]).await;
+        let advice = if losses.is_ok_and(|losses| losses["data"][0].is_object()) {
+            "Answers that may lack events say so until you dismiss the loss"
+        } else {
+            "No record of the loss was found. Without one, answers do not mention it, and unused \
+             history files are deleted as usual"
+        };
+        eprintln!("{advice}: tallymesh cluster losses");
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Draws the cluster as text: a table of nodes, a cell for each shard, and the moves under way.
+//! Draws the cluster as text: a table of nodes, a cell for each shard, the moves under way, history
+//! and warnings.
 
 use std::time::Duration;
 
@@ -21,7 +22,15 @@ pub fn picture(cluster: &Cluster, paint: Paint) -> String {
     text.push_str(&shards(cluster, paint));
     text.push_str(&moves(cluster, paint));
     text.push_str(&history(cluster, paint));
+    text.push_str(&warnings(cluster, paint));
     text
+}
+
+fn warnings(cluster: &Cluster, paint: Paint) -> String {
+    let line =
+        |warning: &String| format!("  {}\n", paint.yellow(&format!("! {}", printable(warning))));
+    let lines: String = cluster.warnings.iter().map(line).collect();
+    if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
 fn header(cluster: &Cluster, paint: Paint) -> String {
@@ -265,6 +274,15 @@ mod tests {
 ";
         let shown: Vec<&str> = text.lines().map(str::trim_end).collect();
         assert_eq!(shown, expected.lines().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn warnings_come_last_and_do_not_fail_a_check() {
+        let warnings = vec!["the last backup failed".to_owned()];
+        let cluster = Cluster { warnings, ..fleet(None, None) };
+        let text = picture(&cluster, Paint::NONE);
+        assert!(text.ends_with("\n\n  ! the last backup failed\n"), "{text}");
+        assert_eq!(cluster.troubles(), [""; 0]);
     }
 
     #[test]

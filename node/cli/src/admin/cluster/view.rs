@@ -22,6 +22,8 @@ pub struct Cluster {
     pub hot_events: Vec<HotEvent>,
     /// The bucket or shared directory for history, if one is configured.
     pub history_store: Option<Store>,
+    /// The warnings of the answering node.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -34,9 +34,16 @@ pub struct Sweeps {
     unsaved: Mutex<BTreeMap<ShardId, Orphans>>,
     /// Has a clone for each backup or replay that is reading files.
     readers: Arc<()>,
+    /// Why the last sweep of the cache failed.
+    cache_failure: Mutex<Option<String>>,
 }
 
 impl Sweeps {
+    pub fn warning(&self) -> Option<String> {
+        let why = self.cache_failure.lock().clone()?;
+        Some(format!("files with deleted events may still be in this node's cache: {why}"))
+    }
+
     async fn load(&self, store: &Store, shard: ShardId) -> Result<Orphans, String> {
         let unsaved = self.unsaved.lock().get(&shard).cloned();
         if let Some(orphans) = unsaved {
@@ -137,7 +144,9 @@ impl History {
     pub(in crate::lake) async fn keep_sweeping_cache(&self, router: &ShardRouter) {
         loop {
             tokio::time::sleep(CACHE_SWEEP_AFTER).await;
-            let pause = match self.sweep_cache(router).await {
+            let swept = self.sweep_cache(router).await;
+            *self.sweeps.cache_failure.lock() = swept.clone().err();
+            let pause = match swept {
                 Ok(()) => CACHE_SWEEP_EVERY,
                 Err(error) => {
                     tracing::warn!(error, "files with deleted events may still be in the cache");

@@ -166,3 +166,27 @@ async fn no_history_is_deleted_for_the_size_of_the_disk_under_the_mount() {
     until("a deletion", deletes).await;
     router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_may_leave_only_once_the_others_see_its_directory() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    let leaving = nodes[0].router.cluster().expect("a member").me();
+    let may_leave = async |asked: &Node| asked.history.check_outlasts(&asked.router, leaving).await;
+    assert_eq!(may_leave(&nodes[0]).await, Ok(()), "there are no files yet");
+
+    let path = store.path().join(nodes[0].router.cluster_id()).join(name(1));
+    std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
+    std::fs::write(path, "").expect("writes");
+    for asked in &nodes {
+        let why = may_leave(asked).await.expect_err("nobody has signed the directory");
+        assert!(why.contains("the only copy"), "{why}");
+    }
+    for node in &nodes {
+        node.history.check_and_sign(&node.router, &mut Instant::now()).await;
+    }
+    for asked in &nodes {
+        until("it may leave", async || may_leave(asked).await.is_ok()).await;
+    }
+    Node::stop_all(&nodes).await;
+}

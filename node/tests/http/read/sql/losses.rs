@@ -54,7 +54,16 @@ async fn answers_about_a_lost_time_say_so_until_the_loss_is_dismissed() {
     check_day(&node, day_ms - DAY_MS, &Value::Null).await;
     check_day(&node, day_ms, &lost).await;
     check_day(&node, day_ms + DAY_MS, &Value::Null).await;
+    let at_ms = day_ms - 40 * DAY_MS;
+    let old = Loss { at_ms, shards: [(1, None)].into() }.record(6, &Author::default());
+    node.node().app().router.decide(old).await.expect("recorded");
+    for path in ["/health", "/v1/cluster"] {
+        let warnings = node.get(path).await.body["warnings"].to_string();
+        assert!(warnings.contains("shard 0 may have lost events"), "{path}: {warnings}");
+    }
 
     assert_eq!(run_command(&dismiss, &node.url("")).await.0, 0);
     check_day(&node, day_ms, &Value::Null).await;
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(!warnings.contains("lost events"), "an old loss is no warning: {warnings}");
 }
