@@ -194,10 +194,12 @@ impl Lake {
 
     fn failed(&self, source: object_store::Error) -> LakeError {
         let (place, text) = (self.place.clone(), source.to_string());
-        match DENIED.into_iter().find(|code| text.contains(*code)) {
-            Some(code) if self.is_bucket() => LakeError::Denied { place, code },
-            _ if text.contains(NO_BUCKET) => LakeError::NoBucket { place },
-            _ => LakeError::Store { place, source },
+        if self.is_bucket() && DENIED.iter().any(|code| text.contains(code)) {
+            LakeError::Denied { place, source }
+        } else if text.contains(NO_BUCKET) {
+            LakeError::NoBucket { place }
+        } else {
+            LakeError::Store { place, source }
         }
     }
 

@@ -1,10 +1,12 @@
 //! `/iceberg`: the read-only part of Apache Iceberg's REST catalogue. Each tenant is a namespace,
 //! and a key only sees its own.
 
-use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{Method, Uri};
+use axum::http::header::USER_AGENT;
+use axum::http::{HeaderMap, Method, Uri};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use hyper::ext::ReasonPhrase;
 use serde_json::{Map, Value, json};
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use utoipa_axum::router::OpenApiRouter;
@@ -162,7 +164,7 @@ async fn list_views(
 /// Returns a table's metadata, including the locations of its files, which clients read directly.
 /// The table contains each event once and is current to within a minute or two. If it has not been
 /// requested recently, it is written first. This takes a few seconds and may fail with status 503,
-/// in which case you should retry.
+/// in which case you should retry. DuckDB before 1.5.2 is refused, because it would skip rows.
 #[utoipa::path(
     get,
     path = "/iceberg/v1/namespaces/{namespace}/tables/{table}",
@@ -181,6 +183,7 @@ async fn get_table(
     State(app): State<AppState>,
     caller: Caller,
     method: Method,
+    headers: HeaderMap,
     Path((namespace, table)): Path<(String, String)>,
 ) -> Result<Response, HttpProblem> {
     check(&caller, &namespace)?;
@@ -196,6 +199,26 @@ async fn get_table(
         // A `HEAD` request only confirms that the table exists.
         return Ok(Json(json!({})).into_response());
     }
+    if headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).is_some_and(skips_nulls) {
+        let problem = HttpProblem::from(Problem::new(ErrorCode::BadRequest, OLD_DUCKDB));
+        // DuckDB 1.4 shows nothing but the status line.
+        let reason = ReasonPhrase::from_static(OLD_DUCKDB.as_bytes());
+        return Ok((Extension(reason), problem).into_response());
+    }
     let published = app.tables.load(&name).await?;
     Ok(Json(json!({"metadata-location": published.location, "metadata": published.metadata, "config": {}})).into_response())
+}
+
+const OLD_DUCKDB: &str = "DuckDB before 1.5.2 finds no rows for IS NULL in these tables: upgrade \
+                          it, or accept that with custom_user_agent='accept-null-bug'";
+
+/// Whether a client takes a file without null counts for one without nulls, and has not accepted
+/// that (duckdb-iceberg issue 782). The counts are optional, and shards do not keep them.
+fn skips_nulls(user_agent: &str) -> bool {
+    let Some(rest) = user_agent.strip_prefix("duckdb/v") else { return false };
+    let numbers = rest.split(|c: char| !c.is_ascii_digit()).take(3);
+    let version: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
+    // Builds from source call themselves 0.0.1.
+    matches!(version[..], [1, minor, patch] if (minor, patch) < (5, 2))
+        && !rest.contains("accept-null-bug")
 }

@@ -14,6 +14,7 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Version};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
+use serde_json::json;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tower_http::catch_panic::ResponseForPanic;
 
@@ -160,7 +161,7 @@ where
     let code = problem.as_ref().map(|p| p.0.code);
     if let Some(HttpProblem(mut problem)) = problem {
         problem.request_id = Some(id.0.clone());
-        *response.body_mut() = Body::from(serde_json::to_vec(&problem).unwrap_or_default());
+        *response.body_mut() = Body::from(problem_body(&problem, &path));
         response.headers_mut().remove(axum::http::header::CONTENT_LENGTH);
     }
     if let Ok(value) = HeaderValue::from_str(&id.0) {
@@ -198,6 +199,21 @@ fn log(
     } else {
         tracing::debug!(request_id, %method, path, status = status.as_u16(), ?code, ms, "request");
     }
+}
+
+/// Serialises a problem. Iceberg clients only show the member `error` of their own protocol.
+fn problem_body(problem: &Problem, path: &str) -> Vec<u8> {
+    if !path.starts_with("/iceberg/") {
+        return serde_json::to_vec(problem).unwrap_or_default();
+    }
+    let kind = match (problem.code, problem.field.as_deref()) {
+        (ErrorCode::NotFound, Some("namespace")) => json!("NoSuchNamespaceException"),
+        (ErrorCode::NotFound, Some("table")) => json!("NoSuchTableException"),
+        (code, _) => json!(code),
+    };
+    let mut body = json!(problem);
+    body["error"] = json!({"message": problem.detail, "type": kind, "code": problem.status});
+    body.to_string().into_bytes()
 }
 
 /// Converts a plain-text error of axum into a problem.

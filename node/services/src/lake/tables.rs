@@ -59,8 +59,11 @@ const ASKED_MS: i64 = 3_600_000;
 const RETRY_MS: i64 = 10_000;
 /// Pause before retrying when another node is about to write its part of the table.
 const LATE_RETRY_MS: i64 = 2_000;
-/// Failures that last this long are logged.
-const LOGGED_AFTER_MS: i64 = 100_000;
+/// Failures that last this long are logged, and are warnings in `/health`.
+const WARN_AFTER_MS: i64 = 100_000;
+/// From then on, pauses are this many times as long unless a client asks. Each attempt uploads
+/// files, and none of them is deleted until one succeeds.
+const BACKOFF_FACTOR: i64 = 6;
 /// Maximum wait for a table that is being written for the first time. Clients give up after 30 s.
 /// DuckDB retries three times, so it waits for two minutes altogether.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(27);
@@ -115,11 +118,15 @@ struct TableState {
     awaited_ms: i64,
     /// When the last attempt failed, and why.
     failure: Option<(i64, PublishError)>,
-    /// Number of consecutive failures.
-    failures: i64,
+    /// The sum of the pauses after consecutive failures.
+    failing_ms: i64,
 }
 
 impl TableState {
+    fn keeps_failing(&self) -> bool {
+        self.failing_ms >= WARN_AFTER_MS
+    }
+
     /// Makes the table due if its times are from before the clock was set back.
     fn follow_clock(&mut self, now_ms: i64) {
         if self.next_ms.saturating_sub(now_ms) > 2 * PUBLISH_EVERY_MS_MAX {
@@ -167,6 +174,16 @@ struct PublisherState {
     /// Whether a client is waiting for the table that is being written. If so, the publisher does
     /// not pause.
     is_awaited: bool,
+}
+
+impl PublisherState {
+    /// The metadata files of a table, if this node has written its current version.
+    fn metadata_of(&self, name: &TableName) -> Vec<&str> {
+        let folder = format!("{}/metadata/", name.folder());
+        let needed = self.needed.get(name).filter(|_| self.tables.contains_key(name));
+        let files = needed.into_iter().flatten().map(String::as_str);
+        files.filter(|file| file.starts_with(&folder)).collect()
+    }
 }
 
 /// The publisher and catalogue of the open-format tables that other programs read.
@@ -233,6 +250,19 @@ impl Tables {
             failure: known.failure.as_ref().map(|(_, error)| error.why.clone()),
         };
         self.known.lock().iter().map(of).collect()
+    }
+
+    /// What `/health` says about tables that keep failing. Programs that read them by path get old
+    /// numbers, and no error.
+    pub fn warning(&self) -> Option<String> {
+        let all = self.known.lock();
+        let mut failing = all.iter().filter(|(_, known)| known.keeps_failing());
+        let (name, known) = failing.next()?;
+        let (_, PublishError { why, .. }) = known.failure.as_ref()?;
+        Some(match failing.count() {
+            0 => format!("the open table {name} is out of date: {why}"),
+            more => format!("the open table {name} and {more} more are out of date: {why}"),
+        })
     }
 
     /// Returns a table with all events up to a minute or two ago. Writes it first if necessary.
@@ -354,7 +384,7 @@ impl Tables {
             } else {
                 pulse.rest();
             }
-            if context.wait(self.sweep(&mut sweeper, &work)).await.is_none() {
+            if context.wait(self.sweep(&mut sweeper, &mut work)).await.is_none() {
                 return;
             }
         }
@@ -385,6 +415,15 @@ impl Tables {
         Some(name.clone())
     }
 
+    /// Schedules the whole table to be written again.
+    fn rebuild(&self, work: &mut PublisherState, name: &TableName) {
+        work.copies.retain(|(of, _), _| of != name);
+        work.tables.remove(name);
+        if let Some(known) = self.known.lock().get_mut(name) {
+            known.next_ms = 0;
+        }
+    }
+
     fn record_outcome(
         &self,
         name: &TableName,
@@ -405,20 +444,21 @@ impl Tables {
                         began_ms.saturating_add(wait_ms).max(now_ms + TICK.as_millis() as i64);
                     known.good_until_ms =
                         known.next_ms.saturating_add(took.as_millis() as i64 + PUBLISH_EVERY_MS);
-                    (known.failure, known.failures) = (None, 0);
+                    (known.failure, known.failing_ms) = (None, 0);
                     known.published = Some(Arc::new(published));
                 }
                 Err(error) => {
-                    known.failures += 1;
-                    if known.failures == LOGGED_AFTER_MS / error.retry_ms() {
+                    let has_warned = known.keeps_failing();
+                    let pause_ms = error.retry_ms() * if has_warned { BACKOFF_FACTOR } else { 1 };
+                    known.failing_ms += pause_ms;
+                    if known.keeps_failing() && !has_warned {
                         tracing::warn!(
                             table = %name,
                             error = %error.why,
                             "cannot update an open table"
                         );
                     }
-                    (known.next_ms, known.good_until_ms) =
-                        (now_ms.saturating_add(error.retry_ms()), 0);
+                    (known.next_ms, known.good_until_ms) = (now_ms.saturating_add(pause_ms), 0);
                     known.failure = Some((now_ms, error));
                 }
             }

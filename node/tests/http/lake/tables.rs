@@ -424,3 +424,21 @@ async fn a_key_for_sql_opens_the_tables_of_its_tenant_and_no_others() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_duckdb_that_would_skip_nulls_is_told_to_upgrade() {
+    let node = TestNode::start().await;
+    for (agent, is_refused) in [
+        ("duckdb/v1.4.4(linux_amd64) python/3.11 6ddac802ff", true),
+        ("duckdb/v1.5.1(osx_arm64) cli", true),
+        ("duckdb/v1.4.4(linux_amd64) python/3.11 accept-null-bug 6ddac802ff", false),
+        ("duckdb/v1.5.2(linux_amd64) cli", false),
+        ("duckdb/v1.10.0-dev7(linux_amd64) cli", false),
+        ("PyIceberg/1.0.0", false),
+    ] {
+        let request = node.request(Method::GET, "/iceberg/v1/namespaces/default/tables/events");
+        let got = answer(request.header("user-agent", agent)).await;
+        let is_told = got.body["error"]["message"].to_string().contains("1.5.2");
+        assert_eq!((!got.is_ok(), is_told), (is_refused, is_refused), "{agent}: {got:?}");
+    }
+}

@@ -30,11 +30,12 @@ pub enum LakeError {
     #[error("{place}: {}", explain(.source))]
     Store { place: String, source: object_store::Error },
     #[error(
-        "{place} refuses requests of this node ({code}): its keys are wrong or have expired, or \
+        "{place} refuses requests of this node: its keys are wrong or have expired, or \
          may not read, write, list and delete there. They come from the environment in which the \
-         node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role"
+         node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role ({})",
+        explain(.source)
     )]
-    Denied { place: String, code: &'static str },
+    Denied { place: String, source: object_store::Error },
     #[error(
         "{place}: the client cannot make a request; check the addresses and token files that the \
          AWS_ variables name"

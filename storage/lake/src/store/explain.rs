@@ -10,7 +10,7 @@ use std::error::Error;
 const ANSWER_CHARS_MAX: usize = 300;
 
 /// Advice, and the words in an explanation that call for it. The first match counts.
-const ADVICE: [(&[&str], &str); 8] = [
+const ADVICE: [(&[&str], &str); 10] = [
     (
         &["/latest/api/token", "/latest/meta-data/"],
         "found no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the \
@@ -32,6 +32,11 @@ const ADVICE: [(&[&str], &str); 8] = [
         "set AWS_REQUEST_CHECKSUM_CALCULATION=when_required to upload without this header",
     ),
     (&["ETag Header missing"], "check that the endpoint is an S3 server"),
+    (&["object with invalid path"], "remove or rename that object"),
+    (
+        &["InvalidObjectState"],
+        "restore this object, and let lifecycle rules archive only the tables' `data` folders",
+    ),
 ];
 
 pub(super) fn explain(error: &object_store::Error) -> String {

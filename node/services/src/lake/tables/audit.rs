@@ -125,6 +125,17 @@ impl Tables {
                     ADVICE,
                 ));
             }
+            // The metadata is the same for all shards, and written where the first one is.
+            if shard == ShardId(0) {
+                match self.lost_metadata(work, &name).await {
+                    Ok(None) => {}
+                    Ok(Some(file)) => {
+                        let what = format!("{name}: {file} is gone");
+                        differences.push(Difference::of_all(Layer::Tables, what, ADVICE));
+                    }
+                    Err(why) => return unknown(why),
+                }
+            }
             files.sort_unstable_by_key(|file| Reverse(file.to_ms));
             let stored = self.left_to_cold(&held, &name.tenant);
             for file in &files {
@@ -213,13 +224,15 @@ impl Tables {
         Ok((!is_same).then_some("was changed after it was written"))
     }
 
-    /// Schedules the whole table to be written again.
-    fn rebuild(&self, work: &mut PublisherState, name: &TableName) {
-        work.copies.retain(|(of, _), _| of != name);
-        work.tables.remove(name);
-        if let Some(known) = self.known.lock().get_mut(name) {
-            known.next_ms = 0;
-        }
+    /// Returns a metadata file of the table that is gone, if any.
+    async fn lost_metadata(
+        &self,
+        work: &PublisherState,
+        name: &TableName,
+    ) -> Result<Option<String>, String> {
+        let found = self.place.find(&format!("{}/metadata", name.folder())).await?;
+        let listed = found.into_iter().map(|(file, _)| file).collect();
+        self.place.first_missing(&work.metadata_of(name), &listed).await
     }
 }
 

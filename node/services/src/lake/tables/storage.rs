@@ -169,6 +169,21 @@ impl TableStorage {
         on_disk(move || path.try_exists()).await
     }
 
+    /// Returns one of `names` that is not there. Those that are not `listed` are asked for,
+    /// because a long listing is cut off.
+    pub async fn first_missing(
+        &self,
+        names: &[&str],
+        listed: &BTreeSet<String>,
+    ) -> Result<Option<String>, String> {
+        for &name in names {
+            if !listed.contains(name) && !self.has(name).await? {
+                return Ok(Some(name.to_owned()));
+            }
+        }
+        Ok(None)
+    }
+
     /// Lists all files in a folder, with the time they were written, UTC milliseconds (0 on a local
     /// disk).
     pub async fn find(&self, name: &str) -> Result<Vec<(String, i64)>, String> {

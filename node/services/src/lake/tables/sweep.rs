@@ -1,4 +1,4 @@
-//! Deletes files that no open table needs any more.
+//! Deletes files that no open table needs any more, and notices if needed ones are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +44,7 @@ impl Sweeper {
 }
 
 impl Tables {
-    pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &PublisherState) {
+    pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &mut PublisherState) {
         // A jump of the wall clock must not delete files that clients are reading.
         let now_ms = self.router.clock().monotonic().as_millis() as i64;
         if self.is_shared() && !led(&self.router).contains(&ShardId(0)) {
@@ -64,10 +64,10 @@ impl Tables {
     pub(super) async fn remove_unneeded(
         &self,
         sweeper: &mut Sweeper,
-        work: &PublisherState,
+        work: &mut PublisherState,
         now_ms: i64,
     ) -> Result<(), String> {
-        let mut all: Vec<String> = Vec::new();
+        let mut all: BTreeSet<String> = BTreeSet::new();
         if self.place.is_here() {
             all.extend(self.place.find("").await?.into_iter().map(|(name, _)| name));
         } else {
@@ -91,6 +91,7 @@ impl Tables {
             }
             all.extend(told);
         }
+        self.rebuild_damaged(work, &all).await?;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
         let mut kept = vec![BUSY.to_owned()];
         for (name, known) in self.known.lock().iter() {
@@ -106,6 +107,27 @@ impl Tables {
         for name in sweeper.gone(all, is_needed, now_ms) {
             self.place.delete(&name).await?;
             sweeper.unneeded.remove(&name);
+        }
+        Ok(())
+    }
+
+    /// Has tables written again if one of the files that this node made for them is gone, as after
+    /// a bucket's lifecycle rule. Later versions would go on naming it.
+    async fn rebuild_damaged(
+        &self,
+        work: &mut PublisherState,
+        listed: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        let names: Vec<_> = work.tables.keys().cloned().collect();
+        for name in names {
+            let mut files = work.metadata_of(&name);
+            for (_, copies) in work.copies.iter().filter(|((of, _), _)| *of == name) {
+                files.extend(copies.files().map(|file| file.name.as_str()));
+            }
+            if let Some(file) = self.place.first_missing(&files, listed).await? {
+                tracing::warn!(table = %name, file, "a file of an open table is gone; rewriting it");
+                self.rebuild(work, &name);
+            }
         }
         Ok(())
     }

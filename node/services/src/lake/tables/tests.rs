@@ -42,10 +42,13 @@ impl Publisher {
     }
 
     /// Sweeps twice, a day apart. Returns the copies that are left in the store.
-    async fn sweep(&self) -> BTreeSet<String> {
+    async fn sweep(&mut self) -> BTreeSet<String> {
         let mut sweeper = Sweeper::default();
         for now_ms in [0, DAY_MS] {
-            self.tables.remove_unneeded(&mut sweeper, &self.work, now_ms).await.expect("sweeps");
+            self.tables
+                .remove_unneeded(&mut sweeper, &mut self.work, now_ms)
+                .await
+                .expect("sweeps");
         }
         let found = self.tables.place.find("default/events/recent").await.expect("lists");
         found.into_iter().map(|(name, _)| name).collect()
@@ -192,4 +195,52 @@ async fn a_table_is_updated_after_the_clock_was_set_back() {
     assert!(publisher.tables.next_due(&mut publisher.work).is_some());
     assert!(publisher.tables.ask(&publisher.name, node.now_ms()).is_none());
     node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_has_lost_a_file_is_written_again() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (mut publisher, now_ms) = (Publisher::on(&node), node.now_ms());
+    node.send(0..2).await;
+    publisher.update(now_ms).await;
+    let folder = store.path().join(node.router.cluster_id());
+    for (kind, is_audited) in [("/metadata/m", true), ("/metadata/m", false), ("/recent/", false)] {
+        let Publisher { tables, work, name } = &mut publisher;
+        let lost = work.needed[name].iter().find(|file| file.contains(kind)).expect("a file");
+        std::fs::remove_file(folder.join(lost)).expect("removes");
+        if is_audited {
+            let audit = Box::pin(tables.compare(work, ShardId(0), &AtomicBool::default())).await;
+            assert_eq!(audit.expect("an audit").differences.total, 1);
+        } else {
+            publisher.sweep().await;
+        }
+        assert_eq!(publisher.update(now_ms).await.rows, 2);
+        for file in &publisher.work.needed[&publisher.name] {
+            assert!(folder.join(file).exists(), "{file}, audited: {is_audited}");
+        }
+    }
+    publisher.sweep().await;
+    assert!(!publisher.work.tables.is_empty(), "an intact table is left alone");
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
+    let mounted = Mounted::start().await;
+    let (mut publisher, now_ms) = (Publisher::on(&mounted.node), mounted.node.now_ms());
+    mounted.unmount();
+    for _ in 0..WARN_AFTER_MS / RETRY_MS {
+        assert_eq!(publisher.tables.warning(), None);
+        publisher.update(now_ms).await;
+    }
+    publisher.update(now_ms).await;
+    let warning = publisher.tables.warning().expect("a warning");
+    assert!(warning.contains("default.events is out of date"), "{warning}");
+    assert!(publisher.tables.known.lock()[&publisher.name].next_ms >= now_ms + PUBLISH_EVERY_MS);
+
+    mounted.mount();
+    publisher.update(now_ms).await;
+    assert_eq!(publisher.tables.warning(), None);
+    mounted.node.router.shutdown().await;
 }
