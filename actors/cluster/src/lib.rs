@@ -111,8 +111,7 @@ struct Inner {
     /// Shards whose replicas differ, among those with a replica on this node.
     unequal: RwLock<BTreeMap<ShardId, Difference>>,
     leaving: AtomicBool,
-    /// The message for the operator, set once the cluster has removed this node.
-    removal_notice: OnceLock<String>,
+    removal: readiness::removal::Removal,
     /// True while the disk hangs: leaders here send no heartbeats, so that others take over.
     heartbeats_paused: AtomicBool,
     /// When replicas were first opened, and whether this node has been ready at any time since.
@@ -286,7 +285,7 @@ impl Cluster {
     /// Returns a message for the operator if the cluster has removed this node. A removed node no
     /// longer takes part in the cluster.
     pub fn removed(&self) -> Option<&str> {
-        self.inner.removal_notice.get().map(String::as_str)
+        self.inner.removal.notice()
     }
 
     fn was_removed(&self, node: NodeId) -> bool {

@@ -2,6 +2,8 @@
 //! its replicas are up to date. Also decides which node is responsible for a task that only one of
 //! them should do (`is_on_duty`).
 
+pub(super) mod removal;
+
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -52,10 +54,8 @@ impl Cluster {
 
     /// Records that another member reported this node as removed. The removal is final.
     pub(super) fn note_removed(&self, told: Option<&str>) {
-        if let Some(told) = told
-            && self.inner.removal_notice.set(told.to_owned()).is_ok()
-        {
-            tracing::error!(error = told, "this node was removed from the cluster");
+        if let Some(told) = told {
+            self.inner.removal.record(told);
         }
     }
 
@@ -75,8 +75,8 @@ impl Cluster {
     /// # Errors
     /// Fails with a message for operators if this node reaches no majority or was removed.
     pub fn reaches_majority(&self) -> Result<(), String> {
-        if let Some(gone) = self.inner.removal_notice.get() {
-            return Err(gone.clone());
+        if let Some(gone) = self.removed() {
+            return Err(gone.to_owned());
         }
         let (reached, missing) = self.reached();
         let members = reached.len() + missing.len();

@@ -28,6 +28,7 @@ use super::meta::group::machine::MetaMachine;
 use super::meta::group::{META, MetaGroup, MetaStorage};
 use super::meta::metrics::configured::with_configured;
 use super::placement::{rebalancer, reconciler};
+use super::readiness::removal::Removal;
 use super::replicas::files::{LocalFiles, PeerFiles};
 use super::replicas::loans::Loans;
 use super::replicas::repair;
@@ -301,7 +302,7 @@ pub async fn start(
         opened: Default::default(),
         unequal: Default::default(),
         leaving: AtomicBool::new(false),
-        removal_notice: OnceLock::new(),
+        removal: Removal::open(disk, &dir),
         heartbeats_paused: AtomicBool::new(false),
         replicas_opened_at: OnceLock::new(),
         was_ready: AtomicBool::new(false),

@@ -6,9 +6,10 @@
 //! more data.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::join_all;
-use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_replica::raft::RaftReplica;
 
@@ -18,6 +19,10 @@ use crate::meta::MetaCommand;
 use crate::meta::audit::{Author, with_audit_entry};
 use crate::meta::group::META;
 use crate::meta::losses::{Loss, Losses};
+
+/// How long a recovery waits for replicas that are being opened or closed. It must not be left
+/// pending, because the operator may bring the lost nodes back instead.
+const BUSY_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,12 +66,12 @@ impl Recovery {
     }
 
     /// The [`Loss::shards`] of this recovery. Events may arrive `lateness_ms` after their time.
-    fn lacking(&self, give_up: bool, lateness_ms: u64) -> BTreeMap<u16, Option<i64>> {
+    fn lacking(&self, lateness_ms: u64) -> BTreeMap<u16, Option<i64>> {
         let since = |shard: &ShardLoss| match shard.fate {
             Fate::Here => {
                 Some((shard.shard, Some(shard.as_of_ms?.saturating_sub_unsigned(lateness_ms))))
             }
-            Fate::Lost => give_up.then_some((shard.shard, None)),
+            Fate::Lost => Some((shard.shard, None)),
             Fate::There(_) => None,
         };
         self.shards.iter().filter_map(since).collect()
@@ -79,6 +84,9 @@ impl Cluster {
     /// # Errors
     /// There is nothing to recover, or another node has to do it.
     pub async fn plan_recovery(&self) -> Result<Recovery, AdminError> {
+        if let Some(notice) = self.removed() {
+            return Err(AdminError(notice.to_owned()));
+        }
         let (state, connected, me) = (self.state(), self.connected(), self.me());
         let mut lost: Vec<u64> = state
             .present()
@@ -143,14 +151,13 @@ impl Cluster {
                 (None, true) => Fate::Lost,
             };
             let events = here.map_or(0, |(events, _)| events);
-            // If this node led the shard, it knows of nothing that it lacks. The others may still
-            // have chosen another leader while it was cut off or down.
+            // If this node led the shard, it lacks nothing, unless the others chose another leader
+            // while it was cut off or down.
             let led =
                 self.replica(id).is_some_and(|replica| replica.leadership().leader == Some(me));
             let heard = self.inner.leaders.last_of(shard.shard);
             let theirs = heard.as_ref().and_then(|heard| heard.lead.events);
-            let missing =
-                if led { Some(0) } else { theirs.map(|theirs| theirs.saturating_sub(events)) };
+            let missing = theirs.map(|theirs| theirs.saturating_sub(events)).or(led.then_some(0));
             // The copy is complete up to the last heartbeat in which the leader reported the same
             // number of events, or else up to the last timestamp in this node's log.
             let heard_ms = heard
@@ -170,7 +177,7 @@ impl Cluster {
     }
 
     /// Continues without the lost nodes, which must be the ones that [`Cluster::plan_recovery`]
-    /// found. With `give_up`, shards without any copy left start empty.
+    /// found. Shards without any copy left start empty, which needs `give_up`.
     ///
     /// # Errors
     /// Fails if the recovery is refused or remains incomplete. It can be run again.
@@ -180,6 +187,16 @@ impl Cluster {
         lost: &BTreeSet<u64>,
         give_up: bool,
     ) -> Result<Recovery, AdminError> {
+        // Keeps replicas from being opened or closed, and comes first so that the plan is fresh.
+        let changing = tokio::time::timeout(BUSY_TIME_MAX, self.local().lock_replicas()).await;
+        let refused = |why: &str| AdminError(format!("nothing was changed: {why}"));
+        // A write that waits for the disk would take effect later, whoever is back by then.
+        if !self.local().has_room_for(0) {
+            return Err(refused("this node's disk is full; free some space first"));
+        }
+        self.local().log_works().map_err(|why| refused(&why))?;
+        let _changing =
+            changing.map_err(|_| refused("this node is opening or closing replicas; try again"))?;
         let recovery = self.plan_recovery().await?;
         if *lost != recovery.lost.iter().copied().collect() {
             let names: Vec<String> =
@@ -189,7 +206,15 @@ impl Cluster {
                 "the nodes that are down have changed, they are now: {names}. Check the plan again"
             )));
         }
-        let abandoned = if give_up { recovery.with(&Fate::Lost) } else { Vec::new() };
+        let abandoned = recovery.with(&Fate::Lost);
+        // Such shards cannot wait for their nodes, since the recovery removes those for good.
+        if !give_up && !abandoned.is_empty() {
+            return Err(refused(&format!(
+                "no replica of {} is left; bring back a node that has one, or pass --give-up to \
+                 continue without its events",
+                named_shards(&abandoned)
+            )));
+        }
         let command = MetaCommand::Recover {
             survivor: self.me(),
             lost: recovery.lost.clone(),
@@ -197,8 +222,6 @@ impl Cluster {
         };
         let command = with_audit_entry(&self.state(), command, by, self.inner.clock.wall_ms())
             .map_err(AdminError)?;
-        // Keeps replicas from being opened or closed during the recovery.
-        let _changing = self.local().lock_replicas().await;
         let epoch = self.state().epoch;
         let address = self.inner.options.advertise.clone();
         tracing::warn!(
@@ -218,7 +241,7 @@ impl Cluster {
             _ => self.propose(command, PROPOSE_TIMEOUT).await.map_err(AdminError)?,
         }
         // Before the shards continue, or they would answer and sweep as if nothing were missing.
-        self.record_loss(by, &recovery, give_up, epoch).await.map_err(|why| {
+        self.record_loss(by, &recovery, epoch).await.map_err(|why| {
             AdminError(format!("the loss is not recorded yet: {why}; run the recovery again"))
         })?;
         for shard in recovery.with(&Fate::Here).into_iter().chain(abandoned) {
@@ -240,7 +263,6 @@ impl Cluster {
         &self,
         by: &Author,
         recovery: &Recovery,
-        give_up: bool,
         before: u32,
     ) -> Result<(), String> {
         let meta = self.meta().ok_or("this node has no metadata")?;
@@ -249,7 +271,7 @@ impl Cluster {
         meta.has_heard(|state| state.epoch > before).await;
         let state = self.state();
         let lateness_ms = state.settings.as_ref().map_or(0, |settings| settings.lateness_ms);
-        let shards = recovery.lacking(give_up, lateness_ms);
+        let shards = recovery.lacking(lateness_ms);
         if shards.is_empty() {
             return Ok(());
         }

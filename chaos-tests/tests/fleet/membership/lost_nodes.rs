@@ -72,7 +72,15 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
     test.logged(1, "replaced or removed while it was away").await?;
     stays_unready(&test.fleet, 1, std::time::Duration::from_secs(1)).await?;
     test.write_some(&[0], 5).await?;
+    // It still knows that after a restart, with nobody there to tell it.
+    test.logged(1, "this node was removed from the cluster").await?;
+    for node in [0, 1] {
+        test.fleet.nodes[node].kill().await?;
+    }
+    test.fleet.nodes[1].start().await?;
+    test.logged(1, "this node was removed from the cluster").await?;
     test.fleet.nodes[1].kill().await?;
+    test.fleet.nodes[0].start().await?;
     for node in [1, 2] {
         test.fleet.nodes[node].wipe().await?;
         test.fleet.nodes[node].start().await?;

@@ -2,8 +2,8 @@
 //!
 //! 1. `presence` verifies that it is the store that has the earlier files, and `users` that all
 //!    nodes see the same one, and that nobody else uses it. `vouching` excuses a member that was
-//!    rolled back while its peers were not. `access` runs these checks from the start, and reports
-//!    a store that cannot be used.
+//!    rolled back while its peers were not. `fence` keeps out nodes that a recovery has left behind.
+//!    `access` runs these checks from the start, and reports a store that cannot be used.
 //! 2. `uploads` puts the file there, after which the replicas delete their copies. `refusals`
 //!    keeps a file that fails from holding up the others.
 //! 3. `audit` checks that it is still there, and puts it back from the cache if not.
@@ -15,6 +15,7 @@ mod access;
 mod audit;
 #[cfg_attr(not(feature = "lake"), path = "store/without_client.rs")]
 mod client;
+mod fence;
 mod presence;
 mod read_ahead;
 mod refusals;

@@ -26,6 +26,7 @@ pub struct RecoverRequest {
     #[serde(default)]
     lost: Vec<String>,
     /// Whether shards with no remaining replica may be recreated empty. Their events are lost.
+    /// Without this, the recovery is refused if there are any.
     #[serde(default)]
     give_up: bool,
     /// Only return what would be recovered, and what is missing.

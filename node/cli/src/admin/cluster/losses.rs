@@ -39,7 +39,8 @@ pub async fn run(args: LossesArgs) -> Result<(), CliError> {
         if !args.yes {
             confirm(&format!(
                 "Answers will no longer mention loss {id}, and history files and backups that may \
-                 be the last copy of its events will be deleted."
+                 be the last copy of its events will be deleted. Do not continue if `tallymesh \
+                 audit` finds files missing: these may be the ones that replaced them."
             ))?;
         }
         client.send(client.request(Method::DELETE, &format!("/v1/cluster/losses/{id}"))).await?;

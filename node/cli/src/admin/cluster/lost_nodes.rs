@@ -136,6 +136,9 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         };
     }
     eprint!("{}", describe(&recovered, args.give_up));
+    if !args.give_up && recovered.shards.iter().any(|shard| shard.fate == "lost") {
+        return Err(CliError::Failed("nothing was changed".to_owned()));
+    }
     let question = format!("Are {} lost for good?", list(&recovered.lost));
     if !args.yes && prompt(&question, "Type yes:")? != "yes" {
         return Err(CliError::Failed("nothing was changed".to_owned()));
@@ -150,7 +153,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         print_json(&answer)?;
     }
     let began = Instant::now();
-    let goes_on = |shard: &&Shard| shard.fate == "here" || (args.give_up && shard.fate == "lost");
+    let goes_on = |shard: &&Shard| shard.fate != "elsewhere";
     let awaited: Vec<u16> =
         recovered.shards.iter().filter(goes_on).map(|shard| shard.shard).collect();
     loop {
@@ -212,7 +215,10 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
     };
     let numbers =
         |shards: &[&Shard]| ranges(&shards.iter().map(|shard| shard.shard).collect::<Vec<_>>());
-    let mut text = format!("Unreachable: {}.\n", list(&recovered.lost));
+    let mut text = String::new();
+    if !recovered.lost.is_empty() {
+        text.push_str(&format!("Unreachable: {}.\n", list(&recovered.lost)));
+    }
     if recovered.metadata {
         text.push_str(
             "The metadata group has lost its majority; this node will continue it alone.\n",
@@ -262,8 +268,7 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         let what = if give_up {
             "they start again, empty"
         } else {
-            "they accept no events until a node that has them is back; with --give-up they start \
-             again, empty"
+            "bring back a node that has them, or pass --give-up to start them again, empty"
         };
         text.push_str(&format!(
             "{} no replica left ({}), and their events are lost: {what}.\n",
@@ -271,6 +276,13 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
             numbers(&lost)
         ));
     }
+    text.push_str("\nIf this node was down or cut off, the changes that it missed are undone:\n");
+    text.push_str("- deleted events and forgotten people return;\n");
+    if recovered.metadata {
+        text.push_str("- revoked keys work again;\n");
+        text.push_str("- its old retention deletes data at once (tallymesh cluster settings);\n");
+    }
+    text.push_str("- ClickHouse, if you use it, gets its counts: copy the tables first.\n");
     text
 }
 
@@ -309,6 +321,7 @@ mod tests {
             "1 shard has its best replica elsewhere (3): run this command on n4",
             "1 shard has no replica left (4)",
             "--give-up",
+            "revoked keys work again",
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }

@@ -9,6 +9,7 @@ use tallymesh_actors::ShardRouter;
 use tokio::time::{Instant, timeout};
 
 use super::client::Store;
+use super::fence;
 use super::presence::Verdict;
 use super::users::SIGN_EVERY;
 use crate::lake::History;
@@ -29,6 +30,7 @@ const LISTING_TIME_MAX: Duration = Duration::from_secs(30);
 pub struct Access {
     reading: Mutex<Option<String>>,
     writing: Mutex<Option<String>>,
+    fencing: Mutex<Option<String>>,
     sweeping: Mutex<Option<String>>,
     /// Once sweeps are known to work they are not probed again, because each probe leaves a delete
     /// marker in a bucket with versions.
@@ -108,6 +110,9 @@ impl History {
         let (access, now) = (&self.access, Instant::now());
         let verdict = self.check_store(store, router).await;
         record(&access.reading, "read", verdict.as_ref().err().cloned());
+        if verdict == Ok(Verdict::Usable) {
+            record(&access.fencing, "record a recovery", fence::raise(store, router).await.err());
+        }
         match verdict {
             Ok(Verdict::Usable) if now >= *sign_at => {
                 let failure = self.users.sign(store, router).await.err();

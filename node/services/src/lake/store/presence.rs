@@ -12,6 +12,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
 
 use super::client::Store;
+use super::fence;
 use crate::lake::History;
 
 /// Maximum number of files that are looked for.
@@ -26,6 +27,8 @@ pub(super) enum Verdict {
     WrongStore,
     /// Another copy of this node's data directory has used the store since this one did.
     StaleCopy,
+    /// The cluster has continued without this node.
+    Fenced,
 }
 
 #[derive(Default)]
@@ -74,8 +77,8 @@ impl Presence {
 }
 
 impl History {
-    /// Whether the store may be changed: it is the right one, and this node's data directory is no
-    /// stale copy. Any store is right as long as the replicas on this node have no files in one.
+    /// Whether the store may be changed: it is the right one, and this node is neither a stale copy
+    /// nor fenced. Any store is right as long as the replicas on this node have no files in one.
     ///
     /// # Errors
     /// The store does not say.
@@ -89,9 +92,11 @@ impl History {
         store: &Store,
         router: &ShardRouter,
     ) -> Result<Verdict, String> {
-        // This comes first, because the original may have replaced all files of a stale copy.
+        // The files come last, because others may have replaced all that an outdated node knows.
         let (verdict, failure) = if let Some(why) = self.users.staleness(store, router).await? {
             (Verdict::StaleCopy, Some(why))
+        } else if let Some(why) = fence::exclusion(store, router).await? {
+            (Verdict::Fenced, Some(why))
         } else if let Some(name) = self.presence.search(store, router).await? {
             let why = format!(
                 "the store lacks the files that were moved there, such as {name}; mount it, or set \

@@ -9,7 +9,7 @@ use tallymesh_protocol::history::Move;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
 
-use super::{Node, file, until};
+use super::{Node, PATIENCE, file, until};
 use crate::lake::led;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,8 +41,18 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
         plan.is_ok_and(|plan| plan.lost.len() == 1 && plan.shards.len() == 1)
     })
     .await;
+    let refused = cluster.recover(&by, &gone, false).await.expect_err("it would be stranded");
+    assert!(refused.0.contains("--give-up"), "{refused:?}");
+    let changing = router.local().lock_replicas().await;
+    let pending = tokio::time::timeout(PATIENCE, cluster.recover(&by, &gone, true)).await;
+    pending.expect("it must not wait to run later").expect_err("the node is busy");
+    drop(changing);
     cluster.recover(&by, &gone, true).await.expect("recovers");
     until("it begins again", async || led(router).contains(&shard)).await;
+
+    assert_eq!(other.history.sees_store(&other.router).await, Ok(true));
+    history.check_and_sign(router, &mut tokio::time::Instant::now()).await;
+    assert_eq!(other.history.sees_store(&other.router).await, Ok(false), "it was left behind");
 
     let sweep = async || {
         for (now_ms, shard) in [(0, 1), (0, 0), (DAY_MS, 1), (DAY_MS, 0)] {

@@ -1,0 +1,50 @@
+//! Remembers that the cluster has removed this node. If a restart forgot that, removed nodes that
+//! reach only each other would acknowledge events again.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use tallymesh_storage::disk::{Disk, replace_file};
+
+/// The file in the data directory that has the notice.
+const FILE: &str = "removed.txt";
+
+pub struct Removal {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    notice: OnceLock<String>,
+}
+
+impl Removal {
+    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
+        let (path, notice) = (data_dir.join(FILE), OnceLock::new());
+        if let Ok(text) = disk.read(&path) {
+            let text = String::from_utf8_lossy(&text);
+            log(notice.get_or_init(|| format!("{text} (as recorded in {})", path.display())));
+        }
+        Self { disk, path, notice }
+    }
+
+    /// The message for the operator, if this node was removed.
+    pub fn notice(&self) -> Option<&str> {
+        self.notice.get().map(String::as_str)
+    }
+
+    /// Records what another member has said. Only the first notice counts.
+    pub fn record(&self, notice: &str) {
+        if self.notice.set(notice.to_owned()).is_err() {
+            return;
+        }
+        let (disk, path, notice) = (self.disk.clone(), self.path.clone(), notice.to_owned());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = replace_file(&*disk, &path, notice.as_bytes()) {
+                tracing::warn!(%error, "a restart will forget that this node was removed");
+            }
+            log(&notice);
+        });
+    }
+}
+
+fn log(notice: &str) {
+    tracing::error!(error = notice, "this node was removed from the cluster");
+}
