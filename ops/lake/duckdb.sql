@@ -1,4 +1,4 @@
--- Distinct users and quantiles of any rows of the open tables, in DuckDB 1.3 and later. Read it once a session: .read ops/lake/duckdb.sql
+-- Distinct users and quantiles of any rows of the open tables, in DuckDB 1.5.2 and later. Read it once a session: .read ops/lake/duckdb.sql
 --
 --   SELECT country_code, sum(events), tm_distinct(users, users_hll) AS users, tm_quantile(bins, bin_counts, 0.95) AS p95
 --   FROM tallymesh.default.rollups_1h WHERE metric = 'page_view' AND time >= '2026-01-01' GROUP BY 1;

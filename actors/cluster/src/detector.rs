@@ -256,7 +256,7 @@ async fn send_heartbeat(cluster: &Cluster, member: u64) {
     let Ok(answer) = cluster.ask(member, Ask::Heartbeat, HEARTBEAT_TIMEOUT).await else { return };
     match messages::from_bytes::<Heartbeat>(&answer) {
         Ok(mut heartbeat) => {
-            cluster.note_removed(heartbeat.removal_notice.as_deref());
+            cluster.note_removed(member, heartbeat.removal_notice.as_deref());
             cluster.inner.services.usage.heard(member, std::mem::take(&mut heartbeat.taken));
             let members = cluster.state().present().count();
             let trip = cluster.now().saturating_sub(asked_at);

@@ -338,7 +338,7 @@ impl Cluster {
             ..
         }) = &answer
         {
-            self.note_removed(Some(detail));
+            self.note_removed(member, Some(detail));
         }
         answer
     }

@@ -52,10 +52,13 @@ impl Cluster {
         self.has_cluster_time() && !self.inner.leaders.has_newer_settings(state, self.now())
     }
 
-    /// Records that another member reported this node as removed. The removal is final.
-    pub(super) fn note_removed(&self, told: Option<&str>) {
+    /// Records that another member reported this node as removed.
+    pub(super) fn note_removed(&self, by: u64, told: Option<&str>) {
         if let Some(told) = told {
-            self.inner.removal.record(told);
+            // After two separate recoveries, each side has removed the other. The operator has to
+            // be able to choose one by restarting it.
+            let is_mutual = self.state().removal_notice(by).is_some();
+            self.inner.removal.record(told, !is_mutual);
         }
     }
 

@@ -317,6 +317,12 @@ impl Backups {
         let Some(newest) = vault.backups().await?.pop() else { return Ok(None) };
         // A backup that cannot be read must not prevent new ones.
         let Ok(theirs) = vault.read(&newest).await else { return Ok(None) };
+        if theirs.epoch > Some(self.router.agreed().state().epoch) {
+            return Err(format!(
+                "the backup {newest} there is from after a recovery that this node is not part \
+                 of: stop this node, or write its backups to another place"
+            ));
+        }
         if self.record().last.is_some_and(|last| last.made_ms >= theirs.made_ms) {
             return Ok(None);
         }

@@ -242,9 +242,11 @@ impl History {
             )
         });
         let of_disk = self.disk_budget.warning().into_iter().chain(self.disk_budget.rows_warning());
-        let of_disk = of_disk.chain(self.disk_budget.sweep_warning()).chain(self.sweeps.warning());
+        let of_disk = of_disk.chain(self.disk_budget.sweep_warning());
+        let of_sweeps = self.access.warning().or_else(|| self.sweeps.listing_warning());
+        let of_sweeps = of_sweeps.into_iter().chain(self.sweeps.cache_warning());
         let of_files = self.maintenance.warnings().into_iter().chain(self.upload_retries.warning());
-        duplicate.into_iter().chain(self.access.warning()).chain(of_files).chain(of_disk).collect()
+        duplicate.into_iter().chain(of_sweeps).chain(of_files).chain(of_disk).collect()
     }
 
     /// Reads a file from this node's disk or from the store.

@@ -194,8 +194,13 @@ impl Lake {
 
     fn failed(&self, source: object_store::Error) -> LakeError {
         let (place, text) = (self.place.clone(), source.to_string());
-        if self.is_bucket() && DENIED.iter().any(|code| text.contains(code)) {
-            LakeError::Denied { place, source }
+        if self.is_bucket()
+            && let Some(code) = DENIED.iter().find(|code| text.contains(*code))
+        {
+            LakeError::Denied {
+                place,
+                answer: explain::denial(&text).unwrap_or_else(|| (*code).to_owned()),
+            }
         } else if text.contains(NO_BUCKET) {
             LakeError::NoBucket { place }
         } else {

@@ -30,14 +30,14 @@ impl Removal {
         self.notice.get().map(String::as_str)
     }
 
-    /// Records what another member has said. Only the first notice counts.
-    pub fn record(&self, notice: &str) {
+    /// Records what another member has said, and saves it if it is final.
+    pub fn record(&self, notice: &str, is_final: bool) {
         if self.notice.set(notice.to_owned()).is_err() {
             return;
         }
         let (disk, path, notice) = (self.disk.clone(), self.path.clone(), notice.to_owned());
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = replace_file(&*disk, &path, notice.as_bytes()) {
+            if is_final && let Err(error) = replace_file(&*disk, &path, notice.as_bytes()) {
                 tracing::warn!(%error, "a restart will forget that this node was removed");
             }
             log(&notice);

@@ -118,7 +118,7 @@ struct TableState {
     awaited_ms: i64,
     /// When the last attempt failed, and why.
     failure: Option<(i64, PublishError)>,
-    /// The sum of the pauses after consecutive failures.
+    /// How long consecutive failures have taken, with the pauses after them.
     failing_ms: i64,
 }
 
@@ -450,7 +450,7 @@ impl Tables {
                 Err(error) => {
                     let has_warned = known.keeps_failing();
                     let pause_ms = error.retry_ms() * if has_warned { BACKOFF_FACTOR } else { 1 };
-                    known.failing_ms += pause_ms;
+                    known.failing_ms += took.as_millis() as i64 + pause_ms;
                     if known.keeps_failing() && !has_warned {
                         tracing::warn!(
                             table = %name,

@@ -32,10 +32,9 @@ pub enum LakeError {
     #[error(
         "{place} refuses requests of this node: its keys are wrong or have expired, or \
          may not read, write, list and delete there. They come from the environment in which the \
-         node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role ({})",
-        explain(.source)
+         node starts (AWS_ACCESS_KEY_ID and so on), or from the machine's role ({answer})"
     )]
-    Denied { place: String, source: object_store::Error },
+    Denied { place: String, answer: String },
     #[error(
         "{place}: the client cannot make a request; check the addresses and token files that the \
          AWS_ variables name"

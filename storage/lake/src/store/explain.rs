@@ -55,6 +55,16 @@ pub(super) fn explain(error: &object_store::Error) -> String {
     line
 }
 
+/// The method of a denied request and the server's answer, which names the missing permission.
+/// Tenants may see it, so the names of accounts, roles and keys are left out.
+pub(super) fn denial(text: &str) -> Option<String> {
+    let (request, outcome) = failed_request(text)?;
+    let answer = short_answer(outcome.split_once("status code: ")?.1);
+    let words: Vec<&str> =
+        answer.split(' ').map(|word| if word.contains("arn:") { "..." } else { word }).collect();
+    Some(format!("{}: {}", request.split(' ').next()?, words.join(" ")))
+}
+
 /// Returns the method and URL of a request, without the query, and what became of it.
 fn failed_request(text: &str) -> Option<(&str, &str)> {
     let (_, rest) = text.rsplit_once("Error performing ")?;

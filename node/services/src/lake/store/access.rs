@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::client::Store;
 use super::fence;
@@ -22,8 +22,6 @@ const SIGN_AGAIN: Duration = Duration::from_secs(15);
 /// A name under which nothing is ever stored. A bucket checks the permission to list or delete
 /// before it looks for objects.
 const PROBE: &str = "_probe";
-/// A probe that lists the whole store counts as successful after this time.
-const LISTING_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Why each kind of request failed when it was last tried.
 #[derive(Default)]
@@ -35,16 +33,13 @@ pub struct Access {
     /// Once sweeps are known to work they are not probed again, because each probe leaves a delete
     /// marker in a bucket with versions.
     can_sweep: AtomicBool,
-    /// Whether a sweep has ever failed. Probes then list the whole store, as sweeps do: one foreign
-    /// object with an odd name is enough to end that.
-    has_failed: AtomicBool,
 }
 
 impl Access {
     /// Why no file can be uploaded.
     pub fn failure(&self) -> Option<String> {
         let reading = self.reading.lock().clone();
-        reading.or_else(|| self.writing.lock().clone())
+        reading.or_else(|| self.writing.lock().clone()).or_else(|| self.fencing.lock().clone())
     }
 
     /// What `/health` says if uploads work, but nothing can be deleted.
@@ -53,27 +48,18 @@ impl Access {
         Some(format!("unused files stay in the store, with any deleted events in them: {why}"))
     }
 
-    /// Has sweeps probed again, because one has failed.
+    /// Has the permissions for sweeps probed again, because one has failed.
     pub fn doubt_sweeps(&self) {
-        self.has_failed.store(true, Ordering::Relaxed);
         self.can_sweep.store(false, Ordering::Relaxed);
     }
 
     async fn probe_sweeps(&self, store: &Store) {
-        if self.can_sweep.load(Ordering::Relaxed) {
+        if !store.is_bucket() || self.can_sweep.load(Ordering::Relaxed) {
             return;
         }
-        let listed = if self.has_failed.load(Ordering::Relaxed) {
-            let listing = store.list_where(&|_, _| false, 0);
-            timeout(LISTING_TIME_MAX, listing).await.map_or(Ok(()), |all| all.map(drop))
-        } else if store.is_bucket() {
-            store.find(PROBE).await.map(drop)
-        } else {
-            return;
-        };
-        let failure = match listed {
+        let failure = match store.find(PROBE).await {
             Err(why) => Some(format!("listing fails: {why}")),
-            Ok(()) => store.delete(PROBE).await.err().map(|why| format!("deleting fails: {why}")),
+            Ok(_) => store.delete(PROBE).await.err().map(|why| format!("deleting fails: {why}")),
         };
         self.can_sweep.store(failure.is_none(), Ordering::Relaxed);
         record(&self.sweeping, "sweep", failure);

@@ -15,7 +15,7 @@ const NAME: &str = "_recovery.json";
 #[derive(Default, Serialize, Deserialize)]
 struct Fence {
     epoch: u32,
-    /// These stay out even if a recovery of their own takes them to the same epoch.
+    /// A cluster with one of these members stays out, even after recoveries of its own.
     removed: Vec<u64>,
 }
 
@@ -37,7 +37,9 @@ pub async fn exclusion(store: &Store, router: &ShardRouter) -> Result<Option<Str
         return Ok(Some(notice.to_owned()));
     }
     let Fence { epoch, removed } = Fence::read(store).await?;
-    Ok((epoch > router.agreed().state().epoch || removed.contains(&cluster.me())).then(|| {
+    let state = router.agreed().state().clone();
+    let has_removed = state.present().any(|(member, _)| removed.contains(&member));
+    Ok((epoch > state.epoch || has_removed).then(|| {
         format!(
             "the cluster was recovered, and this node is not part of that or has not heard of it \
              yet; if this lasts, stop it; to continue with it instead and lose the files of the \

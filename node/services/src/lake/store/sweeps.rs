@@ -11,6 +11,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS};
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_storage::shard::ShardState;
+use tokio::time::Instant;
 
 use super::client::Store;
 use crate::lake::disk_budget::has_evicted;
@@ -20,6 +21,8 @@ use crate::lake::{History, led, look};
 const SWEPT_FILES_MAX: usize = 4_096;
 /// Maximum number of requests to delete a file that run at once.
 const DELETIONS_MAX: usize = 16;
+/// A failed listing is a warning for this long at most: the next may be up to another node.
+const LISTING_WARNING_FOR: Duration = Duration::from_secs(7 * 3_600);
 /// Time in which the replicas on a node that has started are expected to be open.
 const CACHE_SWEEP_AFTER: Duration = Duration::from_secs(30);
 const CACHE_SWEEP_EVERY: Duration = Duration::from_secs(3_600);
@@ -34,12 +37,25 @@ pub struct Sweeps {
     unsaved: Mutex<BTreeMap<ShardId, Orphans>>,
     /// Has a clone for each backup or replay that is reading files.
     readers: Arc<()>,
+    /// When and why the last listing failed. One foreign object with an odd name is enough for
+    /// that, while all other requests work.
+    listing_failure: Mutex<Option<(Instant, String)>>,
     /// Why the last sweep of the cache failed.
     cache_failure: Mutex<Option<String>>,
 }
 
 impl Sweeps {
-    pub fn warning(&self) -> Option<String> {
+    pub fn listing_warning(&self) -> Option<String> {
+        let (at, why) = self.listing_failure.lock().clone()?;
+        (at.elapsed() < LISTING_WARNING_FOR).then(|| {
+            format!(
+                "the last search for unused files failed, so they stay in the store with any \
+                 deleted events in them (the next is within six hours): {why}"
+            )
+        })
+    }
+
+    pub fn cache_warning(&self) -> Option<String> {
         let why = self.cache_failure.lock().clone()?;
         Some(format!("files with deleted events may still be in this node's cache: {why}"))
     }
@@ -236,7 +252,10 @@ impl History {
         let is_orphan = |shard: ShardId, name: &str| {
             is_in_table(name) && seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
         };
-        let mut found = store.list_where(&is_orphan, ORPHANS_MAX).await?;
+        let found = store.list_where(&is_orphan, ORPHANS_MAX).await;
+        let failure = found.as_ref().err().map(|why| (Instant::now(), why.clone()));
+        *self.sweeps.listing_failure.lock() = failure;
+        let mut found = found?;
         let mut outcome = Ok(());
         for (&shard, &(_, is_current)) in &seen {
             let found = found.remove(&shard).unwrap_or_default();

@@ -91,7 +91,7 @@ impl Tables {
             }
             all.extend(told);
         }
-        self.rebuild_damaged(work, &all).await?;
+        let rebuilt = self.rebuild_damaged(work, &all).await;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
         let mut kept = vec![BUSY.to_owned()];
         for (name, known) in self.known.lock().iter() {
@@ -108,7 +108,7 @@ impl Tables {
             self.place.delete(&name).await?;
             sweeper.unneeded.remove(&name);
         }
-        Ok(())
+        rebuilt
     }
 
     /// Has tables written again if one of the files that this node made for them is gone, as after

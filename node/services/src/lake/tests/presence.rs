@@ -197,13 +197,11 @@ async fn a_foreign_file_that_ends_listings_is_a_warning_until_it_is_removed() {
     let Node { history, router, .. } = &mounted.node;
     let foreign = mounted.plant("exports/a\u{1}.csv");
     history.sweep(router, SHARD, 0).await.expect_err("the client refuses that name");
-    history.access.doubt_sweeps();
-    history.check_and_sign(router, &mut Instant::now()).await;
-    let warning = history.access.warning().expect("a warning");
+    let warning = history.warnings("").concat();
     assert!(warning.contains("exports/a") && warning.contains("rename"), "{warning}");
 
     std::fs::remove_file(foreign).expect("removes");
-    history.check_and_sign(router, &mut Instant::now()).await;
-    assert_eq!(history.access.warning(), None);
+    history.sweep(router, SHARD, 0).await.expect("lists");
+    assert_eq!(history.warnings("").concat(), "");
     router.shutdown().await;
 }

@@ -16,7 +16,7 @@ async fn denying(denied: &'static str, is_mended: Arc<AtomicBool>) -> String {
     let respond = move |method: Method, uri: Uri| async move {
         match if uri.path() == "/bucket" { "LIST" } else { method.as_str() } {
             kind if kind == denied && !is_mended.load(Ordering::Relaxed) => {
-                (StatusCode::FORBIDDEN, "<Error><Code>AccessDenied</Code></Error>").into_response()
+                (StatusCode::FORBIDDEN, DENIAL).into_response()
             }
             "LIST" => "<ListBucketResult/>".into_response(),
             "PUT" | "DELETE" => ([("etag", "1")], "").into_response(),
@@ -25,6 +25,9 @@ async fn denying(denied: &'static str, is_mended: Arc<AtomicBool>) -> String {
     };
     listen(axum::Router::new().fallback(respond)).await
 }
+
+const DENIAL: &str = "<Error><Code>AccessDenied</Code><Message>arn:aws:iam::1:role/a lacks \
+                      kms:Decrypt</Message></Error>";
 
 async fn until_warnings(running: &Running, holds: impl Fn(&str) -> bool) {
     let (client, url) = (client(), format!("{}/health", running.url));
@@ -44,8 +47,10 @@ async fn a_missing_permission_is_reported_from_the_start_and_until_it_is_granted
     ] {
         let is_mended = Arc::new(AtomicBool::new(false));
         let running = serve(&node, &denying(denied, is_mended.clone()).await, &[]);
-        until_warnings(&running, |told| told.contains(expected) && told.contains("AccessDenied"))
-            .await;
+        until_warnings(&running, |told| {
+            told.contains(expected) && told.contains("(AccessDenied): ... lacks kms:Decrypt")
+        })
+        .await;
         // The others are retried less often.
         if denied == "GET" {
             is_mended.store(true, Ordering::Relaxed);
