@@ -117,6 +117,7 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	@ops/setup.sh --duckdb
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED))
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED)) --store
+	python3 -B chaos-tests/model.py $(CARGO_TARGET_DIR)/release/tallymesh --steps 200 $(if $(SEED),--seed $(SEED))
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \

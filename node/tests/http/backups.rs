@@ -19,7 +19,7 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_storage::shard::backup::SnapshotContents;
 
-use super::harness::{TestNode, answer, in_time};
+use super::harness::{TestNode, answer, in_time, run_command};
 use super::lake::{crowded, numbers, send};
 
 pub async fn back_up(node: &TestNode, order: Value) -> Value {
@@ -510,4 +510,24 @@ async fn the_last_backup_before_a_loss_stays_until_that_is_dismissed() {
     assert!(after.len() == 2 && after.contains(&before[1]), "{before:?}, then {after:?}");
     app.router.decide(Loss::dismiss(1, &by, 0)).await.expect("dismissed");
     assert_eq!(after_backup(1).await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_a_recovery_left_behind_does_not_touch_the_backups() {
+    let (dir, mut node) = (tempfile::tempdir().expect("a directory"), TestNode::start().await);
+    let (url, old) = (dir.path().join("backups"), dir.path().join("old"));
+    node.stop().await;
+    let copied =
+        std::process::Command::new("cp").arg("-a").arg(node.dir().join("data")).arg(&old).status();
+    assert!(copied.expect("runs").success());
+    node.restart_with(|_| ()).await;
+    let router = &node.node().app().router;
+    let survivor = *router.agreed().state().members.keys().next().expect("a member");
+    let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
+    router.decide(recover).await.expect("a new epoch");
+    back_up(&node, json!({"url": url})).await;
+
+    node.restart_with(|config| config.node.data_dir = old.display().to_string()).await;
+    let (code, told) = run_command(&["backup", &url.display().to_string()], &node.url("")).await;
+    assert!(code != 0 && told.contains("after a recovery"), "{told}");
 }

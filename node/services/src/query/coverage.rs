@@ -202,10 +202,10 @@ impl Run {
             });
             made?.days.into_iter().find(|days| days.contains(changed_ms))
         };
-        // Events that were missed may be dated ahead, where they cannot be compared yet.
-        let unsettled_ms = ahead_ms(&self.service().shared.router) + SETTLING_MS + SPREAD_MS;
+        // Events from before a change may be dated this long after it.
+        let reach_ms = ahead_ms(&self.service().shared.router) + SPREAD_MS;
         if let Some(changed_ms) = changed_ms(&|earlier| counts_fewer(earlier, definition))
-            && now_ms - changed_ms < unsettled_ms
+            && now_ms - changed_ms < reach_ms + SETTLING_MS
             && replayed(changed_ms).is_none()
         {
             return Some(false);
@@ -214,7 +214,7 @@ impl Run {
             changed_ms(&|earlier| counts_others(earlier, definition, dimensions))
         {
             let to_ms = replayed(changed_ms)
-                .map_or(Grain::Minute.floor(changed_ms) + SPREAD_MS, |days| days.from_ms);
+                .map_or(Grain::Minute.floor(changed_ms + reach_ms), |days| days.from_ms);
             if counted.range.from_ms < to_ms {
                 let before = TimeRange { to_ms, ..counted.range };
                 let plan = plan_windows(&[before], retention, now_ms).ok()?.scan;

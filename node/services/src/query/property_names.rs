@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
+use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::Answer;
@@ -12,6 +13,10 @@ use tallymesh_protocol::query::prepared::PreparedQuery;
 use tallymesh_protocol::query::request::{MetricSelector, Partial};
 
 use super::Run;
+
+/// Fields that are no error in a query of windows either, even if no event has them.
+const ALWAYS_KNOWN: &[FieldRef] =
+    &[FieldRef::Value, FieldRef::Source, FieldRef::DeviceType, FieldRef::CountryCode];
 
 /// Number of events that are sampled to find out which property names exist.
 const SAMPLED_EVENTS: usize = 100;
@@ -68,8 +73,10 @@ impl Run {
             .map(|field| ("agg", field));
         let doubtful: Vec<(&str, &String)> =
             grouped.chain(filtered.filter(|_| has_none)).chain(value).chain(users).collect();
-        let doubtful: Vec<(&str, &String)> =
-            doubtful.into_iter().filter(|(_, name)| *name != "value").collect();
+        let doubtful: Vec<(&str, &String)> = doubtful
+            .into_iter()
+            .filter(|(_, name)| !ALWAYS_KNOWN.contains(&FieldRef::parse(name)))
+            .collect();
         if doubtful.is_empty() {
             return Ok(());
         }

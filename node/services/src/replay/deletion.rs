@@ -9,7 +9,7 @@ use std::time::Duration;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::documents::DOCUMENT_BYTES_MAX;
 use tallymesh_protocol::aggregate::Wants;
-use tallymesh_protocol::definition::CompiledDefinition;
+use tallymesh_protocol::definition::{CompiledDefinition, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::history::OfMetric;
@@ -24,11 +24,14 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tokio::time::Instant;
 
-use super::days::{LeftOut, has_earlier_counts, survey};
+use super::days::{LeftOut, ahead_ms, has_earlier_counts, survey};
+use super::earlier::replaced_ms;
 use super::order::EventDeletion;
 
 /// Maximum wait for the shards to count the events.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(60);
+/// How far the clock of a shard may be ahead of this node's without being wrong, in milliseconds.
+const CLOCK_AHEAD_MS_MAX: i64 = 2_000;
 /// Maximum size of the event names in an order, which is a document of the cluster's metadata.
 const NAMES_BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 4 * 3;
 /// Size of the JSON around each name in an order.
@@ -57,13 +60,40 @@ fn slices(times: Range<i64>) -> Vec<Slice> {
     slices
 }
 
+/// Counts the events, and finds a time by which they had all arrived. Those that come later, such
+/// as the corrected ones, must stay however long the deletion waits.
+///
+/// Arrivals go by the clocks of the shards, so the time is checked with another count. There is
+/// none if a clock is far ahead: the deletion would miss events that it was asked for.
+async fn count_arrived(
+    router: &ShardRouter,
+    which: &ShardEventsQuery,
+) -> Result<(ByDay, Option<i64>), Problem> {
+    let all = count(router, which, None).await?;
+    if all.is_empty() {
+        return Ok((all, None));
+    }
+    for margin_ms in [0, CLOCK_AHEAD_MS_MAX] {
+        let by_ms = Some(router.clock().wall_ms() + margin_ms);
+        let arrived = count(router, which, by_ms).await?;
+        if all.iter().all(|(place, events)| arrived.get(place) >= Some(events)) {
+            return Ok((arrived, by_ms));
+        }
+    }
+    Ok((all, None))
+}
+
 /// Counts the events. If that is too much for one query, the time range is halved.
-async fn count(router: &ShardRouter, which: &ShardEventsQuery) -> Result<ByDay, Problem> {
+async fn count(
+    router: &ShardRouter,
+    which: &ShardEventsQuery,
+    as_of_ms: Option<i64>,
+) -> Result<ByDay, Problem> {
     let whole = which.from_ms..which.before.time_ms;
     let (mut by_day, mut rest) = (ByDay::new(), vec![whole]);
     while let Some(times) = rest.pop() {
         let middle_ms = Grain::Day.floor(times.start.midpoint(times.end));
-        match count_within(router, which, times.clone()).await {
+        match count_within(router, which, times.clone(), as_of_ms).await {
             Ok(some) => some
                 .into_iter()
                 .for_each(|(place, events)| *by_day.entry(place).or_default() += events),
@@ -80,6 +110,7 @@ async fn count_within(
     router: &ShardRouter,
     which: &ShardEventsQuery,
     times: Range<i64>,
+    as_of_ms: Option<i64>,
 ) -> Result<ByDay, Problem> {
     let slices = slices(times);
     let days: Vec<i64> = slices.iter().map(|slice| Grain::Day.floor(slice.from_ms)).collect();
@@ -90,7 +121,7 @@ async fn count_within(
         value: "value".to_owned(),
         users_of: None,
         is_exact: false,
-        as_of_ms: None,
+        as_of_ms,
     };
     let query = ShardQuery {
         tenant: which.tenant.clone(),
@@ -195,7 +226,7 @@ pub async fn plan(
     which: ShardEventsQuery,
 ) -> Result<Plan, Problem> {
     check_age(router, &which).await?;
-    let by_day = count(router, &which).await?;
+    let (by_day, arrived_by_ms) = count_arrived(router, &which).await?;
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
         return Err(bad("none of these events is still kept".to_owned()));
@@ -222,6 +253,15 @@ pub async fn plan(
             || has_earlier_counts(router, tenant, known, &touched, until).await?;
         if must_stay { &mut stays } else { &mut defined }.push(&known.definition);
     }
+    let agreed = router.agreed();
+    let counted =
+        |earlier: &MetricDefinition| earlier.event.iter().any(|name| plain.contains(name));
+    let has_counted = |now: &&MetricDefinition| {
+        replaced_ms(&agreed.state().audit, tenant.as_str(), &now.name, &counted)
+            .is_some_and(|at_ms| *first < at_ms.saturating_add(ahead_ms(router)))
+    };
+    let others = set.iter().filter(|known| !counts(known)).map(|known| &known.definition);
+    stays.extend(others.filter(has_counted));
     let names: BTreeSet<String> = plain
         .iter()
         .cloned()
@@ -247,6 +287,7 @@ pub async fn plan(
         .chain(defined.iter().map(|known| of(known.name.clone(), true)));
     let back = EventDeletion {
         which,
+        arrived_by_ms,
         events: by_day.values().sum(),
         metrics: metrics.collect(),
         definitions: set.iter().map(|known| known.definition.clone()).collect(),

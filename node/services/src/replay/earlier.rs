@@ -40,8 +40,30 @@ pub fn changed_ms(
     metric: &str,
     differs: &dyn Fn(&MetricDefinition) -> bool,
 ) -> Option<i64> {
+    last_change_ms(log, tenant, metric, differs, true)
+}
+
+/// Like [`changed_ms`], but being removed does not count as differing.
+pub fn replaced_ms(
+    log: &AuditLog,
+    tenant: &str,
+    metric: &str,
+    differs: &dyn Fn(&MetricDefinition) -> bool,
+) -> Option<i64> {
+    last_change_ms(log, tenant, metric, differs, false)
+}
+
+fn last_change_ms(
+    log: &AuditLog,
+    tenant: &str,
+    metric: &str,
+    differs: &dyn Fn(&MetricDefinition) -> bool,
+    with_removals: bool,
+) -> Option<i64> {
     let (mut has_differed, mut changed_ms) = (false, None);
-    for entry in log.entries.iter().filter(|entry| entry.text.contains("definitions.change")) {
+    // Parsing is the expensive part.
+    let signs = ["definitions.change".to_owned(), Value::from(metric).to_string()];
+    for entry in log.entries.iter().filter(|entry| signs.iter().all(|s| entry.text.contains(s))) {
         let entry: Value = serde_json::from_str(&entry.text).unwrap_or_default();
         if entry["action"] != "definitions.change" || entry["object"] != tenant {
             continue;
@@ -61,7 +83,9 @@ pub fn changed_ms(
                     .map(Timestamp::as_millisecond);
                 has_differed = false;
             }
-            None if entry["after"].is_array() => has_differed |= differs_in("before").is_some(),
+            None if with_removals && entry["after"].is_array() => {
+                has_differed |= differs_in("before").is_some()
+            }
             Some(false) | None => {}
         }
     }

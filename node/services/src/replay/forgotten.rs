@@ -112,6 +112,7 @@ mod tests {
     fn request(number: u64, people: &[u64]) -> Order {
         let back = EventDeletion {
             which: ShardEventsQuery::all("default"),
+            arrived_by_ms: None,
             events: 0,
             metrics: Vec::new(),
             definitions: Vec::new(),

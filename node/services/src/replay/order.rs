@@ -96,6 +96,10 @@ pub struct EarlierPasses {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventDeletion {
     pub which: ShardEventsQuery,
+    /// Events that arrived after this time stay, UTC milliseconds. Without it, only those stay that
+    /// arrive after their shard has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrived_by_ms: Option<i64>,
     pub events: u64,
     pub metrics: Vec<OfMetric>,
     /// All metric definitions of the tenant when the deletion was requested.

@@ -82,6 +82,8 @@ pub struct ShardEvents {
 /// Finds the events to delete.
 pub struct DeletionScan {
     pub which: ShardEventsQuery,
+    /// Events that arrived after this time stay, UTC milliseconds.
+    pub arrived_by_ms: Option<i64>,
     /// If set, deletes all events of these people instead. Their event ids are remembered, so that
     /// a resend does not bring them back.
     pub people: Vec<ForgottenPerson>,
@@ -250,6 +252,7 @@ impl ShardEvents {
                 return Ok(());
             }
             if let Some((matcher, ids)) = &mut matcher
+                && ids.takes.arrived_by_ms.is_none_or(|by_ms| raw.received_ms <= by_ms)
                 && goes(matcher, ids.takes, &raw.event, time_ms)
             {
                 // It may only match because its properties are missing.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
-use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::metrics::uncounted::{Narrowing, Times, common};
+use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::query::request::{MetricSelector, Partial, ScanPlan, ShardQuery, Slice};
@@ -18,6 +18,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::days::{ANSWER_TIME_MAX, ahead_ms, counted_in, shard_query};
+use super::{earlier, order};
 
 /// Maximum number of steps in one query.
 const STEPS_MAX: i64 = 1_024;
@@ -56,7 +57,8 @@ async fn survey_new(router: &ShardRouter) -> bool {
         let Some(known) = agreed.definitions_of(tenant).get(metric) else { continue };
         let now_ms = router.clock().wall_ms();
         let last_ms = Grain::Minute.ceil(now_ms + ahead_ms(router).min(AHEAD_MS_MAX));
-        let survey = Survey { router, tenant, definition: &known.definition };
+        let stale = stale_times(agreed.state(), tenant, &known.definition);
+        let survey = Survey { router, tenant, definition: &known.definition, stale };
         let found = survey.run(now_ms, last_ms).await.inspect_err(|problem| {
             tracing::warn!(
                 metric,
@@ -107,10 +109,30 @@ async fn narrow(router: &ShardRouter, to: Narrowing) -> Result<(), String> {
     Ok(())
 }
 
+/// The times in which a metric that is defined again may hold events that it would not count now:
+/// those of another definition, and deleted ones. They would make up for events that it lacks.
+fn stale_times(state: &MetaState, tenant: &Tenant, now: &MetricDefinition) -> Vec<Range<i64>> {
+    let (log, name) = (&state.audit, &now.name);
+    if earlier::changed_ms(log, tenant.as_str(), name, &|_| false).is_none() {
+        return Vec::new();
+    }
+    let was_wider = |earlier: &_| earlier::may_count_more(earlier, now);
+    let of_other = earlier::replaced_ms(log, tenant.as_str(), name, &was_wider);
+    let missed = order::all(state, tenant).into_iter().filter(|order| {
+        let metrics = order.metrics(tenant);
+        metrics.iter().any(|of| !of.is_defined && now.event.contains(&of.metric))
+            && !metrics.iter().any(|of| of.is_defined && of.metric == *name)
+    });
+    let days = missed.flat_map(|order| order.days).map(|days| days.from_ms..days.to_ms);
+    days.chain(of_other.map(|until_ms| i64::MIN..until_ms)).collect()
+}
+
 struct Survey<'a> {
     router: &'a ShardRouter,
     tenant: &'a Tenant,
     definition: &'a MetricDefinition,
+    /// See [`stale_times`].
+    stale: Vec<Range<i64>>,
 }
 
 impl Survey<'_> {
@@ -164,7 +186,10 @@ impl Survey<'_> {
         let there = self.count(counted_in(self.tenant, &names, plan.clone())).await?;
         let lacks = |slice: &&Slice| {
             let at = slice.bucket as usize;
-            counted[at].zip(there[at]).is_none_or(|(counted, there)| counted < there)
+            let is_stale =
+                self.stale.iter().any(|of| of.start < slice.to_ms && slice.from_ms < of.end);
+            let counted = if is_stale { Some(0) } else { counted[at] };
+            counted.zip(there[at]).is_none_or(|(counted, there)| counted < there)
         };
         Ok(plan.slices.iter().filter(lacks).map(|slice| slice.from_ms..slice.to_ms).collect())
     }

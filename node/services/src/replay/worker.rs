@@ -467,7 +467,15 @@ impl Replays {
             let limits =
                 if has_passes { PassLimits::of(order, remembered) } else { PassLimits::NONE };
             let people = back.people.clone();
-            DeletionScan { which, people, ids_max, known_ms, with_rows, limits }
+            DeletionScan {
+                which,
+                arrived_by_ms: back.arrived_by_ms,
+                people,
+                ids_max,
+                known_ms,
+                with_rows,
+                limits,
+            }
         });
         Ok(ShardEvents {
             shard,

@@ -155,6 +155,7 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {
         which,
+        arrived_by_ms: None,
         events: 0,
         metrics: Vec::new(),
         definitions: Vec::new(),

@@ -1,0 +1,599 @@
+#!/usr/bin/env python3
+"""Runs random steps against one real node, and compares its answers with plain lists of events.
+
+A seed fixes the steps; event times are relative to the start. Exits with 1 after a fault, and then
+keeps the node's directory. SQL is checked if `tallymesh-sql` lies beside the binary.
+"""
+
+import argparse
+import json
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections import Counter, defaultdict
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from zoneinfo import ZoneInfo
+
+MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
+NAMES, LABELS, USERS = ["view", "buy", "quit"], ["i0", "i1", "i2"], [f"u{n}" for n in range(14)]
+ZONES = ["UTC", "UTC", "Europe/Berlin", "America/Santiago", "Asia/Kathmandu", "Australia/Lord_Howe"]
+FIELDS = {
+    "source": ["web", "app", ""],
+    "country_code": ["DE", "US"],
+    "user_id": USERS[:10],
+    "anonymous_id": USERS[10:],
+    "value": [0, 1, -3, 2.5, 7, 1e9, 0.125],
+}
+PROPERTIES = {
+    "plan": ["free", "pro", 'é"x'],
+    "amount": [1, 20, -0.5, 4.0, "8", "n/a"],
+    "odd": [1, 1.0, "1", True, "true", "", None, [1], {"a": 1}, 2**53 + 1, "null"],
+}
+DIMENSIONS = ["source", "country_code", "plan", "odd", "import_label"]
+FILTERS = [
+    "plan:pro",
+    "!plan:free",
+    "plan:",
+    "source:web",
+    "!country_code:DE",
+    "odd:1|true",
+    "odd:",
+]
+STEPS = {
+    "send": 8,
+    "resend": 3,
+    "define": 3,
+    "remove": 2,
+    "replay": 3,
+    "delete": 4,
+    "forget": 1,
+    "restart": 3,
+    "kill": 2,
+    "backup": 2,
+    "restore": 1,
+    "crowd": 2,
+}
+
+
+def same(what, got, want):
+    wrong = [
+        (key, got.get(key), want.get(key))
+        for key in {**got, **want}
+        if got.get(key) != want.get(key)
+    ]
+    assert not wrong, f"{what}: {len(wrong)} of {len(want)} differ; (key, got, want): {wrong[:4]}"
+
+
+def wait_for(what, look, seconds=90):
+    deadline = time.monotonic() + seconds
+    while not look():
+        assert time.monotonic() < deadline, f"waited {seconds} s for {what}"
+        time.sleep(0.1)
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def millis(date):
+    return round(datetime.fromisoformat(date).replace(tzinfo=timezone.utc).timestamp() * 1000)
+
+
+def text(event, field):
+    """A field or property as filters and groups see it."""
+    value = event.get(field, event["properties"].get(field.removeprefix("properties.")))
+    if value is None or isinstance(value, (list, dict)):
+        return None
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def matches(event, names, filters):
+    def holds(condition):
+        field, values = condition.lstrip("!").split(":")
+        return (
+            text(event, field) in [v or None for v in values.split("|")]
+        ) != condition.startswith("!")
+
+    return event["event"] in names and all(map(holds, filters))
+
+
+def bucket(ms, step, zone):
+    if step == "none":
+        return None
+    local = datetime.fromtimestamp(ms // MINUTE * 60, ZoneInfo(zone))
+    if step in ("1m", "15m", "1h"):
+        return (ms // MINUTE - local.minute % {"1m": 1, "15m": 15, "1h": 60}[step]) * MINUTE
+    local -= timedelta(days={"1d": 0, "1w": local.weekday(), "1mo": local.day - 1}[step])
+    return round(local.replace(hour=0, minute=0, fold=0).timestamp() * 1000)
+
+
+def aggregate(events, key, aggs, field):
+    groups, rows = defaultdict(list), {}
+    for event in sorted(events, key=lambda e: e["timestamp"]):
+        groups[key(event)].append(event)
+    for group, members in groups.items():
+        values = [float(text(e, field)) for e in members if text(e, field) not in (None, "n/a")]
+        row = {
+            "count": len(members),
+            "users": len({e.get("user_id", e.get("anonymous_id")) for e in members} - {None}),
+        }
+        if values:
+            row.update(sum=sum(values), min=min(values), max=max(values), last=values[-1])
+        rows[group] = [row.get(agg) for agg in aggs]
+    return rows
+
+
+class Node:
+    def __init__(self, binary, port, home, settings):
+        self.binary, self.home, self.url, self.process = (
+            binary,
+            home,
+            f"http://127.0.0.1:{port}",
+            None,
+        )
+        self.settings = {
+            "http.addr": f"127.0.0.1:{port}",
+            "node.data_dir": home / "data",
+            **settings,
+        }
+
+    def options(self):
+        return [f"--set={key}={value}" for key, value in self.settings.items()]
+
+    def start(self):
+        with open(self.home / "node.log", "a") as log:
+            self.process = subprocess.Popen(
+                [self.binary, "serve", *self.options()], stdout=log, stderr=log
+            )
+        wait_for("the node to start", self.is_ready)
+
+    def is_ready(self):
+        assert self.process.poll() is None, "the node does not start"
+        try:
+            return urllib.request.urlopen(self.url + "/ready", timeout=5).status == 200
+        except OSError:
+            return False
+
+    def stop(self, how):
+        self.process.send_signal(how)
+        wait_for("the node to stop", lambda: self.process.poll() is not None)
+
+    def command(self, *words):
+        done = subprocess.run([self.binary, *words], capture_output=True, text=True, timeout=120)
+        assert done.returncode == 0, f"{words[0]} failed: {done.stdout}{done.stderr}"
+
+    def call(self, path, body=None, method=None, headers=(), may_refuse=False):
+        """Returns the answer, or None after a refusal that is allowed. Retries 429 and 503."""
+        request = urllib.request.Request(
+            f"{self.url}/v1/{path}",
+            body and json.dumps(body).encode(),
+            {"content-type": "application/json", **dict(headers)},
+            method=method,
+        )
+        for _ in range(60):
+            try:
+                return json.load(urllib.request.urlopen(request, timeout=90))
+            except urllib.error.HTTPError as error:
+                print("  refused:", problem := f"{error.code} {path} {error.read().decode()}")
+            if problem.startswith("422") and (may_refuse or "unknown_dimension" in problem):
+                return None
+            assert problem.startswith(("429", "503")), problem
+            time.sleep(1)
+        raise AssertionError(problem)
+
+    def pages(self, path, query):
+        rows, cursor = [], {}
+        while page := self.call(
+            f"{path}?{urllib.parse.urlencode({**query, **cursor}, doseq=True)}"
+        ):
+            rows += page["data"]
+            if not page["cursor"]:
+                return rows, page["receipt"]
+            cursor = {"cursor": page["cursor"]}
+        return [], None
+
+
+class Model:
+    """What the node should have. Each of STEPS is a method that changes both."""
+
+    def __init__(self, node, rng):
+        self.node, self.rng, self.now, self.seen = node, rng, int(time.time() * 1000), Counter()
+        # All that was ever sent, by time. Times are unique, so that `last` has no ties.
+        self.sent = {}
+        self.stored = {}  # raw events, by id
+        self.forgotten = set()  # ids that stay duplicates
+        # What each metric has counted, by id. Forgotten events stay in it until a recount.
+        self.counted = defaultdict(dict)
+        self.metrics = {name: {"event": [name], "filter": [], "value": "value"} for name in NAMES}
+        self.removed = {}
+        self.ages = [0, 0, HOUR, DAY] + [rng.randrange(days * DAY) for days in (6, 35, 120, 400)]
+
+    def some(self, items, most):
+        return self.rng.sample(items, self.rng.randint(0, min(most, len(items))))
+
+    def defined(self):
+        return [name for name in self.metrics if name not in NAMES]
+
+    def matching(self, metric, events):
+        of = self.metrics[metric]
+        return {key: e for key, e in events.items() if matches(e, of["event"], of["filter"])}
+
+    def recount(self, metric, days):
+        kept = {
+            key: e for key, e in self.counted[metric].items() if e["timestamp"] // DAY not in days
+        }
+        again = {key: e for key, e in self.stored.items() if e["timestamp"] // DAY in days}
+        self.counted[metric] = kept | self.matching(metric, again)
+
+    def new_event(self, age):
+        def pick(choices):
+            return {
+                key: self.rng.choice(values)
+                for key, values in choices.items()
+                if self.rng.random() < 0.8
+            }
+
+        ms = self.now - age - self.rng.randrange(self.rng.choice([MINUTE, HOUR, DAY]))
+        ms -= ms % self.rng.choice([1, 1, 1, HOUR, DAY])
+        while ms in self.sent:
+            ms -= 1
+        self.sent[ms] = {
+            "event": self.rng.choice(NAMES),
+            "event_id": f"e{len(self.sent)}",
+            "timestamp": ms,
+            **pick(FIELDS),
+            "properties": pick(PROPERTIES),
+        }
+        return self.sent[ms]
+
+    def post(self, events, label=None, avoid=lambda event: False):
+        def labelled(event):
+            return (
+                {**event, "properties": {**event["properties"], "import_label": label}}
+                if label
+                else event
+            )
+
+        # A running request to forget somebody may or may not take their new events.
+        if not (events := [e for e in events if not avoid(labelled(e))]):
+            return
+        known = self.stored.keys() | self.forgotten
+        new = {e["event_id"]: labelled(e) for e in events if e["event_id"] not in known}
+        answer = self.node.call("events", events, headers={"Import-Label": label} if label else {})
+        same("accepted", {"count": answer["count"]}, {"count": len(new)})
+        self.stored |= new
+        for metric in self.metrics:
+            self.counted[metric] |= self.matching(metric, new)
+
+    def send(self, **options):
+        ages = self.rng.sample(self.ages, self.rng.randint(1, 3))
+        events = [
+            self.new_event(self.rng.choice(ages)) for _ in range(self.rng.choice([1, 5, 30, 120]))
+        ]
+        self.post(events + self.some(events, 3), self.rng.choice([None, None] + LABELS), **options)
+
+    def resend(self):
+        self.post(self.some(list(self.sent.values()), 400), self.rng.choice([None] + LABELS))
+
+    def define(self):
+        if (name := f"m{self.rng.randrange(4)}") in self.metrics:
+            return
+        self.metrics[name] = self.removed.get(name) or {
+            "name": name,
+            "event": self.some(NAMES, 3) or ["buy"],
+            "dimensions": self.some(DIMENSIONS, 4),
+            "filter": self.some(FILTERS, 1),
+            "value": self.rng.choice(["value", "properties.amount"]),
+        }
+        print("  ", self.metrics[name])
+        self.node.call("definitions", self.metrics[name])
+        if self.rng.random() < 0.6:
+            self.replay(name)
+
+    def remove(self):
+        for name in self.rng.sample(self.defined(), min(1, len(self.defined()))):
+            print("  ", name)
+            self.node.call(f"definitions/{name}", method="DELETE")
+            self.removed[name] = self.metrics.pop(name)
+
+    def job(self, path, body, listing, avoid=lambda event: False):
+        """Starts a job, disturbs it, and waits for its end. Returns its plan, or None if it is refused."""
+        print("  ", body)
+        if not (plan := self.node.call(path, body, may_refuse=True)):
+            return None
+        for step in self.some(
+            ["send", "send", "send", "kill", "kill", "restart", "backup", "restore"], 3
+        ):
+            time.sleep(self.rng.random() * 0.4)
+            print("   meanwhile", step)
+            self.send(avoid=avoid) if step == "send" else getattr(self, step)()
+        wait_for(
+            f"{path} to end", lambda: all(job["ended"] for job in self.node.call(listing)["data"])
+        )
+        ends = [job for job in self.node.call(listing)["data"] if job["began"] == plan["began"]]
+        assert [job["state"] for job in ends] == ["done"] and not plan.get("left_out"), (
+            f"{plan} ended as {ends}"
+        )
+        self.seen[path] += 1
+        return plan
+
+    def replay(self, name=None):
+        if not self.defined():
+            return
+        body = {"metric": name or self.rng.choice(self.defined())}
+        if self.rng.random() < 0.3:
+            body |= self.period()
+        for days in (self.job("replays", body, "replays") or {}).get("days", []):
+            self.recount(
+                body["metric"], range(millis(days["first"]) // DAY, millis(days["last"]) // DAY + 1)
+            )
+
+    def period(self, length=None):
+        length = length or self.rng.choice([2 * HOUR, 2 * DAY, 40 * DAY, 420 * DAY, 420 * DAY])
+        end = self.now - (self.rng.choice(self.ages) if length < 400 * DAY else 0)
+        end += -end % self.rng.choice([MINUTE, HOUR, DAY])
+        return {"from": str(end - length), "to": str(end)}
+
+    def delete(self):
+        body = self.rng.choice(
+            [
+                {"import": self.rng.choice(LABELS)},
+                {"filter": [f"user_id:{self.rng.choice(USERS[:10])}"], **self.period()},
+                {"event": self.rng.choice(NAMES), "filter": self.some(FILTERS, 1), **self.period()},
+            ]
+        )
+        filters = [f"import_label:{body['import']}"] if "import" in body else body["filter"]
+
+        def is_meant(event):
+            return matches(event, [body["event"]] if "event" in body else NAMES, filters) and int(
+                body.get("from", 0)
+            ) <= event["timestamp"] < int(body.get("to", 2**62))
+
+        gone = {key: e for key, e in self.stored.items() if is_meant(e)}
+        plan = self.job("events/delete", body, "events/deletions")
+        same("planned", {"events": plan["events"] if plan else 0}, {"events": len(gone)})
+        self.stored = {key: e for key, e in self.stored.items() if key not in gone}
+        for metric, of in self.metrics.items():
+            if (
+                any(e["event"] in of["event"] for e in gone.values())
+                and metric not in plan["stays"]
+            ):
+                self.recount(metric, {e["timestamp"] // DAY for e in gone.values()})
+        # What a removed metric keeps counts once more if it is sent again.
+        for events in self.counted.values():
+            events |= {object(): events.pop(key) for key in gone if key in events}
+
+    def forget(self):
+        user = self.rng.choice(USERS)
+
+        def is_meant(event):
+            return user in (event.get("user_id"), event.get("anonymous_id"))
+
+        if self.job("events/forget", {"users": [user]}, "events/deletions", is_meant):
+            self.forgotten |= {key for key, e in self.stored.items() if is_meant(e)}
+            self.stored = {key: e for key, e in self.stored.items() if not is_meant(e)}
+
+    def restart(self, how=signal.SIGTERM):
+        self.node.stop(how)
+        self.node.settings |= {
+            key: self.rng.choice(["1MiB", "1MiB", "1GiB"]) for key in ("lake.hot", "lake.raw")
+        }
+        self.node.start()
+
+    def kill(self):
+        self.restart(signal.SIGKILL)
+
+    def crowd(self):
+        """Uses up `lake.raw` and a budget of keys, so that history moves to files."""
+        ballast = {"event": "ballast", "timestamp": self.now - self.rng.choice(self.ages)}
+        self.node.call(
+            "events",
+            [
+                {**ballast, "source": f"s{n}", "pad": self.rng.randbytes(2000).hex()}
+                for n in range(600)
+            ],
+        )
+        self.backup()  # writes snapshots, without which no raw event moves
+        time.sleep(1.5)  # history moves to files once a second
+
+    def backup(self):
+        self.node.command("backup", self.node.home / "backup", "--url", self.node.url)
+
+    def restore(self):
+        self.backup()
+        self.node.stop(signal.SIGKILL)
+        for folder in ("data", "store"):
+            shutil.rmtree(self.node.home / folder, ignore_errors=True)
+        self.node.command("restore", self.node.home / "backup", *self.node.options())
+        shutil.rmtree(self.node.home / "backup")
+        self.node.start()
+
+    def check_query(self):
+        metric, step = (
+            self.rng.choice(list(self.metrics)),
+            self.rng.choice("none 1m 15m 1h 1d 1w 1mo".split()),
+        )
+        of, zone = self.metrics[metric], self.rng.choice(ZONES[:-1] if step == "1h" else ZONES)
+        by = self.some(self.rng.choice([of.get("dimensions", DIMENSIONS[:2]), DIMENSIONS]), 2)
+        aggs = self.rng.choice(
+            [["count", "users"], ["count", "users", "sum", "min", "max", "last"]]
+        )
+        query = {
+            "metric": metric,
+            "agg": ",".join(aggs),
+            "step": step,
+            "tz": zone,
+            "fill": "none",
+            "limit": 10000,
+            "group_by": ",".join(by) or [],
+            "filter": self.some(FILTERS, self.rng.randrange(2)),
+            **self.period({"1m": DAY, "15m": 3 * DAY, "1h": 30 * DAY}.get(step)),
+            **self.rng.choice([{}, {}, {"limit": 25}, {"exact": int(len(aggs) == 2)}]),
+        }
+        rows, receipt = self.node.pages("query", query)
+        if not receipt:  # no event of that time has the property
+            return
+        self.seen.update(receipt["sources"] + ["complete" if receipt["complete"] else "incomplete"])
+        times = range(
+            *(
+                millis(receipt[end]) if receipt.get("rounded") else int(query[end])
+                for end in ("from", "to")
+            )
+        )
+
+        def answer(events):
+            events = [
+                e
+                for e in events.values()
+                if e["timestamp"] in times and matches(e, of["event"], query["filter"])
+            ]
+            return aggregate(
+                events,
+                lambda e: (bucket(e["timestamp"], step, zone), *(text(e, d) for d in by)),
+                aggs,
+                of["value"],
+            )
+
+        got = {
+            (
+                None if step == "none" else bucket(millis(row["time"]), step, zone),
+                *(row["group"][d] for d in by),
+            ): [row["values"][agg] for agg in aggs]
+            for row in rows
+            if row["values"]["count"]
+        }
+        stored = self.matching(metric, self.stored)
+        want = (
+            stored
+            if "raw" in receipt["sources"]
+            else self.counted[metric] | (stored if receipt["complete"] else {})
+        )
+        # A defined metric may answer in place of raw events, and still has the forgotten ones.
+        stand_ins = [
+            stored
+            | {
+                key: e
+                for key, e in self.matching(metric, self.counted[name]).items()
+                if key in self.forgotten
+            }
+            for name in self.defined()
+            if set(self.metrics[name]["event"]) == set(of["event"])
+            and "raw" not in receipt["sources"]
+        ]
+        if got != answer(want) and got not in map(answer, stand_ins):
+            same(f"{query} {receipt}", got, answer(want))
+
+    def check_events(self):
+        query = {
+            "metric": "*",
+            "filter": ["!event:ballast", *self.some(FILTERS, 1)],
+            **self.period(),
+        }
+        rows, _ = self.node.pages("events", {**query, "limit": self.rng.choice([37, 500])})
+        got = [
+            {"properties": {}, **row, "timestamp": millis(row["timestamp"]), "received": None}
+            for row in rows
+        ]
+        want = [
+            {**e, "received": None}
+            for e in sorted(self.stored.values(), key=lambda e: -e["timestamp"])
+            if int(query["from"]) <= e["timestamp"] < int(query["to"])
+            and matches(e, NAMES, query["filter"])
+        ]
+        same(f"events {query}", dict(enumerate(got)), dict(enumerate(want)))
+
+    def check_sql(self):
+        def check(statement, events, field):
+            body = {
+                "query": statement + " group by 1",
+                "settings": {"metric_engine": self.rng.random() < 0.5},
+            }
+            rows = self.node.call("sql", body)["rows"]
+            want = aggregate(events.values(), lambda e: text(e, by), aggs, field)
+            same(body, {row[0]: row[1:] for row in rows}, want)
+            self.seen["sql"] += 1
+
+        by, aggs = (
+            self.rng.choice(["event", "source", "plan", "import_label"]),
+            ["count", "users", "sum", "min", "max"],
+        )
+        columns = ["count(*)", 'count(distinct "user")', "sum(value)", "min(value)", "max(value)"]
+        aggs, group = (
+            aggs[: self.rng.choice([1, 5])],
+            by if by in ("event", "source") else f"properties['{by}']",
+        )
+        check(
+            f"select {group}, {', '.join(columns[: len(aggs)])} from events where event <> 'ballast'",
+            self.stored,
+            "value",
+        )
+        metric, table = (
+            self.rng.choice(list(self.metrics)),
+            self.rng.choice(["rollups_1m", "rollups_1h", "rollups_1d"]),
+        )
+        columns = ["sum(count)", "users(users)", "sum(sum)", "min(min)", "max(max)"]
+        for by in self.metrics[metric].get("dimensions", DIMENSIONS)[:1]:
+            check(
+                f"select {by}, {', '.join(columns[: len(aggs)])} from {table} where metric = '{metric}'",
+                self.counted[metric],
+                self.metrics[metric]["value"],
+            )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=Path)
+    for option, default in {"--seed": 1, "--steps": 50}.items():
+        parser.add_argument(option, type=int, default=default)
+    args = parser.parse_args()
+    rng, home = (
+        random.Random(args.seed),
+        Path(tempfile.mkdtemp(prefix=f"tallymesh-model-{args.seed}-")),
+    )
+    node = Node(
+        args.binary.resolve(),
+        free_port(),
+        home,
+        {
+            "cluster.shards": rng.choice([1, 2, 4]),
+            "windows.lateness": rng.choice(["100ms", "100ms", "2s", "2m"]),
+            "windows.tick": "200ms",
+            "lake.hot": "1MiB",
+            "lake.raw": "1MiB",
+            "cardinality.metrics": "{ballast=100}",
+            **rng.choice([{}, {"lake.url": home / "store"}]),
+        },
+    )
+    model = Model(node, rng)
+    checks = [model.check_query] * 8 + [model.check_events]
+    checks += [model.check_sql] * args.binary.with_name("tallymesh-sql").exists()
+    try:
+        node.start()
+        model.post([model.new_event(0) for _ in range(40)])  # so that every name is known
+        if rng.random() < 0.7:
+            model.crowd()
+        for number, step in enumerate(rng.choices(list(STEPS), list(STEPS.values()), k=args.steps)):
+            print(number, step, flush=True)
+            rng.seed(f"{args.seed}/{number}")
+            for action in [getattr(model, step), *checks]:
+                action()
+    except AssertionError as fault:
+        sys.exit(f"FAULT seed {args.seed}, see {home}: {fault}")
+    finally:
+        node.stop(signal.SIGKILL)
+    shutil.rmtree(home)
+    print(f"PASS seed {args.seed}, {args.steps} steps, {dict(model.seen)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,111 @@
+//! Deletions among other changes: events that arrive meanwhile, and metrics that come and go.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
+
+use super::send;
+use crate::http::harness::{ForwardClock, TestNode, answer, in_time, until_surveyed};
+
+/// One event of a user, some days ago.
+fn event(node: &TestNode, name: &str, user: &str) -> Value {
+    let time_ms = (node.node().app().now_ms() / DAY_MS - 3) * DAY_MS;
+    json!([{"event": name, "user_id": user, "timestamp": time_ms}])
+}
+
+async fn define(node: &TestNode, event: &str, dimensions: &[&str]) {
+    let definition = json!({"name": "m", "event": [event], "dimensions": dimensions});
+    assert!(node.post_json("/v1/definitions", &definition).await.is_ok());
+    until_surveyed(node).await;
+}
+
+async fn remove(node: &TestNode) {
+    assert!(answer(node.request(Method::DELETE, "/v1/definitions/m")).await.is_ok());
+}
+
+async fn delete(node: &TestNode) -> Value {
+    node.take_back("/v1/events/delete", json!({"import": "oops"})).await
+}
+
+/// The count of a metric, and whether it is complete.
+async fn counted(node: &TestNode, metric: &str) -> Value {
+    let got = node.get(&format!("/v1/query?metric={metric}&range=7d")).await.body;
+    json!([got["data"][0]["values"]["count"].as_u64().unwrap_or(0), got["receipt"]["complete"]])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_arrive_after_the_request_stay() {
+    let clock = ForwardClock::new();
+    let node =
+        TestNode::start_on(Machine { clock: clock.clone(), ..Machine::this_one() }, |_| ()).await;
+    send(&node, Some("oops"), &event(&node, "buy", "wrong")).await;
+    // The deletion has to wait for this one.
+    assert!(node.post_json("/v1/events/forget", &json!({"users": ["nobody"]})).await.is_ok());
+    assert!(node.post_json("/v1/events/delete", &json!({"import": "oops"})).await.is_ok());
+    clock.advance(3_000);
+    send(&node, Some("oops"), &event(&node, "buy", "right")).await;
+    let is_running = async || node.text("/v1/events/deletions").await.contains("\"running\"");
+    in_time("the deletion", async { while is_running().await {} }).await;
+    assert_eq!(counted(&node, "buy").await, json!([1, true]));
+    assert_eq!(
+        node.get("/v1/events?metric=buy&range=7d").await.body["data"][0]["user_id"],
+        "right"
+    );
+
+    // Events that seem to arrive in the future are deleted all the same.
+    clock.jump(-HOUR_MS);
+    assert_eq!(delete(&node).await["events"], 1);
+    assert_eq!(counted(&node, "buy").await[0], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_counts_do_not_make_up_for_events_that_a_removed_metric_missed() {
+    for before in ["buy", "view"] {
+        let node = TestNode::start().await;
+        define(&node, before, &[]).await;
+        send(&node, Some("oops"), &event(&node, before, "a")).await;
+        remove(&node).await;
+        delete(&node).await;
+        send(&node, None, &event(&node, "buy", "b")).await;
+        define(&node, "buy", &[]).await;
+        assert_eq!(counted(&node, "m").await, json!([1, false]), "it counted `{before}`");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_that_came_back_unchanged_is_complete_and_loses_deleted_events() {
+    let node = TestNode::start().await;
+    define(&node, "buy", &[]).await;
+    send(&node, None, &event(&node, "buy", "ada")).await;
+    send(&node, Some("oops"), &event(&node, "buy", "bob")).await;
+    remove(&node).await;
+    define(&node, "buy", &[]).await;
+    assert_eq!(counted(&node, "m").await, json!([2, true]));
+    node.take_back("/v1/events/forget", json!({"users": ["ada"]})).await;
+    assert_eq!(delete(&node).await["stays"], json!([]));
+    assert_eq!(counted(&node, "m").await, counted(&node, "buy").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_that_no_longer_counts_the_name_is_said_to_keep_its_events() {
+    let node = TestNode::start().await;
+    define(&node, "buy", &[]).await;
+    send(&node, Some("oops"), &event(&node, "buy", "a")).await;
+    define(&node, "view", &[]).await;
+    assert_eq!(delete(&node).await["stays"], json!(["m"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_was_dated_ahead_keeps_a_property_that_its_metric_gained_later() {
+    let clock = ForwardClock::new();
+    let node =
+        TestNode::start_on(Machine { clock: clock.clone(), ..Machine::this_one() }, |_| ()).await;
+    define(&node, "buy", &["source"]).await;
+    let time_ms = node.node().app().now_ms() + 5 * MINUTE_MS;
+    send(&node, None, &json!([{"event": "buy", "timestamp": time_ms, "plan": "pro"}])).await;
+    define(&node, "buy", &["source", "plan"]).await;
+    clock.advance(2 * HOUR_MS);
+    let got = node.get("/v1/query?metric=buy&range=1d&group_by=source,plan").await.body;
+    assert_eq!(got["data"][0]["group"], json!({"source": null, "plan": "pro"}), "{got}");
+}
