@@ -320,7 +320,7 @@ impl Backups {
         if theirs.epoch > Some(self.router.agreed().state().epoch) {
             return Err(format!(
                 "the backup {newest} there is from after a recovery that this node is not part \
-                 of: stop this node, or write its backups to another place"
+                 of: stop whichever nodes were left behind, or write backups to another place"
             ));
         }
         if self.record().last.is_some_and(|last| last.made_ms >= theirs.made_ms) {
@@ -375,6 +375,7 @@ impl Backups {
                     .sizes(&taken);
             return Ok((made(String::new(), bytes, new_bytes), 0, None));
         }
+        self.history.check_fence()?;
         record::begin(&self.router, &self.node, began_ms).await?;
         // The metadata must be newer than all shards: a shard that uses a metric definition which
         // its cluster does not know refuses events. But it must not be much newer, or it would

@@ -193,7 +193,7 @@ export interface paths {
          * @description Returns a table's metadata, including the locations of its files, which clients read directly.
          *     The table contains each event once and is current to within a minute or two. If it has not been
          *     requested recently, it is written first. This takes a few seconds and may fail with status 503,
-         *     in which case you should retry.
+         *     in which case you should retry. DuckDB before 1.5.2 is refused, because it would skip rows.
          */
         get: operations["get_table"];
         put?: never;
@@ -3016,6 +3016,8 @@ export interface components {
              *     in a single-node deployment.
              */
             takeovers: components["schemas"]["ClusterTakeover"][];
+            /** @description What needs attention according to this node: the `warnings` of its `/health`. */
+            warnings: string[];
         };
         ClusterClickHouse: {
             database: string;
@@ -4144,8 +4146,9 @@ export interface components {
             /**
              * @description Issues that need attention even though the node is working: metrics over their cardinality
              *     budget, clock skew, a failing ClickHouse export or history store, a failed backup, a
-             *     deletion blocked on a file, or a proxy that hides visitors' addresses. Warnings do not
-             *     affect the status, because any client can push a metric over its budget.
+             *     deletion blocked on a file, a recent loss of events, or a proxy that hides visitors'
+             *     addresses. Warnings do not affect the status, because any client can push a metric over its
+             *     budget.
              */
             warnings?: string[];
         };
@@ -5491,7 +5494,10 @@ export interface components {
         RecoverRequest: {
             /** @description Only return what would be recovered, and what is missing. */
             dry_run?: boolean;
-            /** @description Whether shards with no remaining replica may be recreated empty. Their events are lost. */
+            /**
+             * @description Whether shards with no remaining replica may be recreated empty. Their events are lost.
+             *     Without this, the recovery is refused if there are any.
+             */
             give_up?: boolean;
             /**
              * @description Names of all unreachable nodes, as returned by a dry run. They must be permanently lost,

@@ -24,7 +24,7 @@ use utoipa_axum::routes;
 use crate::caller::Caller;
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
-use crate::replay::deletion::{ByDay, Plan, plan};
+use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
 use crate::replay::order::{self, EventDeletion, FileWait, Order, Stage};
 use crate::replay::unreadable_files;
 use crate::{App, AppState, HttpProblem, json_body};
@@ -388,6 +388,10 @@ async fn delete(
     if let Some(same) =
         running(&app, &caller, &name, |back| back.which == which).filter(|_| !asked.dry_run)
     {
+        let order = order::find(app.router.agreed().state(), &caller.tenant, &name);
+        if let Some(back) = order.and_then(|order| order.back) {
+            check_repeat(&app.router, &back).await?;
+        }
         return Ok(Json(same));
     }
     let Plan { by_day: all, back, days, names, to_read } =

@@ -40,14 +40,14 @@ const CLOSED_MARGIN_MS: i64 = MINUTE_MS;
 
 /// Versions of the settings and definitions that the query was planned with. Under other versions,
 /// the same query may mean something else.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Versions {
     settings: u64,
     definitions: u64,
     /// Changes to the times that metrics have not counted.
     uncounted: u64,
-    /// Number of losses. It only grows with a recovery, which also changes `definitions`.
-    losses: usize,
+    /// Ids of the losses.
+    losses: Vec<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -115,7 +115,7 @@ impl CacheKey {
                 settings: agreed.state().settings_version,
                 definitions: agreed.settings().definitions_version,
                 uncounted: agreed.state().uncounted.changes,
-                losses: agreed.losses().len(),
+                losses: agreed.losses().keys().copied().collect(),
             },
             ranges: std::iter::once(prepared.current.reads()).chain(earlier).collect(),
             is_closed: prepared.current.plan.range.to_ms <= closed_ms,

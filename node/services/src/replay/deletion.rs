@@ -12,6 +12,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::definition::{CompiledDefinition, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::visitor::IMPORT_LABEL;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
@@ -30,8 +31,8 @@ use super::order::EventDeletion;
 
 /// Maximum wait for the shards to count the events.
 const COUNT_TIME_MAX: Duration = Duration::from_secs(60);
-/// How far the clock of a shard may be ahead of this node's without being wrong, in milliseconds.
-const CLOCK_AHEAD_MS_MAX: i64 = 2_000;
+/// How far the clock of a shard may be ahead of this node's without being wrong.
+const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(2);
 /// Maximum size of the event names in an order, which is a document of the cluster's metadata.
 const NAMES_BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 4 * 3;
 /// Size of the JSON around each name in an order.
@@ -39,6 +40,8 @@ const NAME_OVERHEAD_BYTES: usize = 50;
 
 /// Number of events by day (its start, UTC milliseconds) and event name.
 pub type ByDay = BTreeMap<(i64, String), u64>;
+/// The same for each shard.
+type ByShard = BTreeMap<(ShardId, i64, String), u64>;
 
 /// The planned deletion.
 pub struct Plan {
@@ -69,18 +72,47 @@ async fn count_arrived(
     router: &ShardRouter,
     which: &ShardEventsQuery,
 ) -> Result<(ByDay, Option<i64>), Problem> {
-    let all = count(router, which, None).await?;
-    if all.is_empty() {
-        return Ok((all, None));
-    }
-    for margin_ms in [0, CLOCK_AHEAD_MS_MAX] {
-        let by_ms = Some(router.clock().wall_ms() + margin_ms);
+    let mut all = ByShard::new();
+    for pause in [Duration::ZERO, CLOCK_AHEAD_MAX] {
+        all = count(router, which, None).await?;
+        tokio::time::sleep(pause).await;
+        let by_ms = Some(router.clock().wall_ms());
         let arrived = count(router, which, by_ms).await?;
-        if all.iter().all(|(place, events)| arrived.get(place) >= Some(events)) {
-            return Ok((arrived, by_ms));
+        if !has_more(&all, &arrived) {
+            return Ok((by_day(arrived), by_ms));
         }
     }
-    Ok((all, None))
+    tracing::warn!("a shard's clock is ahead, so a deletion also takes events that arrive later");
+    Ok((by_day(all), None))
+}
+
+/// Checks that a repeated request asks for no more than a running deletion takes.
+///
+/// # Errors
+/// Further events have arrived, or a shard does not answer.
+pub async fn check_repeat(router: &ShardRouter, running: &EventDeletion) -> Result<(), Problem> {
+    let EventDeletion { which, arrived_by_ms: by_ms @ Some(_), .. } = running else {
+        return Ok(());
+    };
+    let taken = count(router, which, *by_ms).await?;
+    if has_more(&count(router, which, None).await?, &taken) {
+        let detail = "this deletion is under way, and leaves the events that have arrived since; \
+                      to delete those too, repeat it when it has ended";
+        return Err(bad(detail.to_owned()));
+    }
+    Ok(())
+}
+
+fn has_more(some: &ByShard, others: &ByShard) -> bool {
+    some.iter().any(|(place, events)| others.get(place) < Some(events))
+}
+
+fn by_day(counts: ByShard) -> ByDay {
+    let mut sums = ByDay::new();
+    for ((_, day_ms, name), events) in counts {
+        *sums.entry((day_ms, name)).or_default() += events;
+    }
+    sums
 }
 
 /// Counts the events. If that is too much for one query, the time range is halved.
@@ -88,22 +120,22 @@ async fn count(
     router: &ShardRouter,
     which: &ShardEventsQuery,
     as_of_ms: Option<i64>,
-) -> Result<ByDay, Problem> {
+) -> Result<ByShard, Problem> {
     let whole = which.from_ms..which.before.time_ms;
-    let (mut by_day, mut rest) = (ByDay::new(), vec![whole]);
+    let (mut counts, mut rest) = (ByShard::new(), vec![whole]);
     while let Some(times) = rest.pop() {
         let middle_ms = Grain::Day.floor(times.start.midpoint(times.end));
         match count_within(router, which, times.clone(), as_of_ms).await {
             Ok(some) => some
                 .into_iter()
-                .for_each(|(place, events)| *by_day.entry(place).or_default() += events),
+                .for_each(|(place, events)| *counts.entry(place).or_default() += events),
             Err(problem) if problem.code == ErrorCode::BadRange && middle_ms > times.start => {
                 rest.extend([middle_ms..times.end, times.start..middle_ms]);
             }
             Err(problem) => return Err(problem),
         }
     }
-    Ok(by_day)
+    Ok(counts)
 }
 
 async fn count_within(
@@ -111,7 +143,7 @@ async fn count_within(
     which: &ShardEventsQuery,
     times: Range<i64>,
     as_of_ms: Option<i64>,
-) -> Result<ByDay, Problem> {
+) -> Result<ByShard, Problem> {
     let slices = slices(times);
     let days: Vec<i64> = slices.iter().map(|slice| Grain::Day.floor(slice.from_ms)).collect();
     let read = AdHocQuery {
@@ -134,16 +166,19 @@ async fn count_within(
         apart: None,
         allows_gaps: false,
     };
-    let mut by_day = ByDay::new();
-    for (_, answer) in router.query(Arc::new(query), COUNT_TIME_MAX, Partial::Fail).await.answers {
+    let mut counts = ByShard::new();
+    for (shard, answer) in
+        router.query(Arc::new(query), COUNT_TIME_MAX, Partial::Fail).await.answers
+    {
         let answer = answer?.with_cells_only();
         for cell in &answer.cells {
             let name =
                 answer.groups[cell.group as usize].first().cloned().flatten().unwrap_or_default();
-            *by_day.entry((days[cell.bucket as usize], name)).or_default() += cell.values.count;
+            *counts.entry((shard, days[cell.bucket as usize], name)).or_default() +=
+                cell.values.count;
         }
     }
-    Ok(by_day)
+    Ok(counts)
 }
 
 /// Returns a message that lists the days of `left` affected by a deletion, and why they cannot be

@@ -113,14 +113,16 @@ async fn narrow(router: &ShardRouter, to: Narrowing) -> Result<(), String> {
 /// those of another definition, and deleted ones. They would make up for events that it lacks.
 fn stale_times(state: &MetaState, tenant: &Tenant, now: &MetricDefinition) -> Vec<Range<i64>> {
     let (log, name) = (&state.audit, &now.name);
-    if earlier::changed_ms(log, tenant.as_str(), name, &|_| false).is_none() {
+    let Some(back_ms) = earlier::changed_ms(log, tenant.as_str(), name, &|_| false) else {
         return Vec::new();
-    }
+    };
     let was_wider = |earlier: &_| earlier::may_count_more(earlier, now);
-    let of_other = earlier::replaced_ms(log, tenant.as_str(), name, &was_wider);
+    let of_other = earlier::replaced_ms(log, tenant.as_str(), name, &was_wider)
+        .filter(|at_ms| *at_ms >= back_ms);
     let missed = order::all(state, tenant).into_iter().filter(|order| {
         let metrics = order.metrics(tenant);
-        metrics.iter().any(|of| !of.is_defined && now.event.contains(&of.metric))
+        order.taken() > 0
+            && metrics.iter().any(|of| !of.is_defined && now.event.contains(&of.metric))
             && !metrics.iter().any(|of| of.is_defined && of.metric == *name)
     });
     let days = missed.flat_map(|order| order.days).map(|days| days.from_ms..days.to_ms);

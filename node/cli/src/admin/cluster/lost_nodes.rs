@@ -282,7 +282,9 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         text.push_str("- revoked keys work again;\n");
         text.push_str("- its old retention deletes data at once (tallymesh cluster settings);\n");
     }
-    text.push_str("- ClickHouse, if you use it, gets its counts: copy the tables first.\n");
+    text.push_str(
+        "- newer counts in ClickHouse, if you use it, are overwritten: copy them first.\n",
+    );
     text
 }
 

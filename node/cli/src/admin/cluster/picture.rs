@@ -282,7 +282,7 @@ mod tests {
         let cluster = Cluster { warnings, ..fleet(None, None) };
         let text = picture(&cluster, Paint::NONE);
         assert!(text.ends_with("\n\n  ! the last backup failed\n"), "{text}");
-        assert_eq!(cluster.troubles(), [""; 0]);
+        assert_eq!(cluster.troubles(), fleet(None, None).troubles());
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! The store is recognised by the files themselves, so a copy at another address passes. One of
 //! them is enough, so that a lost object holds up nothing. An audit checks them all.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
@@ -36,6 +38,7 @@ pub struct Presence {
     /// The object by which the store was last recognised. While it is there, one request is enough.
     witness: Mutex<Option<String>>,
     failure: Mutex<Option<String>>,
+    is_fenced: AtomicBool,
 }
 
 impl Presence {
@@ -108,6 +111,7 @@ impl History {
         } else {
             (Verdict::Usable, None)
         };
+        self.presence.is_fenced.store(verdict == Verdict::Fenced, Ordering::Relaxed);
         let before = std::mem::replace(&mut *self.presence.failure.lock(), failure.clone());
         match (before, &failure) {
             (None, Some(error)) => tracing::error!(%error, "the history store is not used"),
@@ -115,6 +119,15 @@ impl History {
             _ => {}
         }
         Ok(verdict)
+    }
+
+    /// Checks that the cluster has not continued without this node, as far as the store last said.
+    ///
+    /// # Errors
+    /// What has happened, and what to do.
+    pub fn check_fence(&self) -> Result<(), String> {
+        let is_fenced = self.presence.is_fenced.load(Ordering::Relaxed);
+        self.presence.failure().filter(|_| is_fenced).map_or(Ok(()), Err)
     }
 
     /// Checks that the directory with the history files does not go away with a member.

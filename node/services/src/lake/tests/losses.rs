@@ -53,6 +53,7 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
     assert_eq!(other.history.sees_store(&other.router).await, Ok(true));
     history.check_and_sign(router, &mut tokio::time::Instant::now()).await;
     assert_eq!(other.history.sees_store(&other.router).await, Ok(false), "it was left behind");
+    assert!(other.history.check_fence().is_err() && history.check_fence().is_ok());
 
     let sweep = async || {
         for (now_ms, shard) in [(0, 1), (0, 0), (DAY_MS, 1), (DAY_MS, 0)] {

@@ -3,6 +3,8 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
+use tallymesh_node_services::replay::deletion::check_repeat;
+use tallymesh_node_services::replay::order;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 use super::send;
@@ -52,6 +54,12 @@ async fn events_that_arrive_after_the_request_stay() {
         node.get("/v1/events?metric=buy&range=7d").await.body["data"][0]["user_id"],
         "right"
     );
+
+    let (router, tenant) = (&node.node().app().router, Default::default());
+    let orders = order::all(router.agreed().state(), &tenant).into_iter();
+    let first = orders.filter_map(|order| order.back).find(|back| back.people.is_empty());
+    let joined = check_repeat(router, &first.expect("the deletion")).await;
+    assert!(joined.is_err(), "a later request asks for more");
 
     // Events that seem to arrive in the future are deleted all the same.
     clock.jump(-HOUR_MS);
