@@ -221,7 +221,11 @@ impl Cluster {
     /// each group.
     pub async fn verdicts(&self) -> Vec<(ShardId, Verdict, BTreeSet<u64>)> {
         let replicas = self.replicas();
-        let others = self.connected().into_iter().filter(|member| *member != self.inner.me);
+        // Removed nodes may still run, with logs that went another way at a recovery.
+        let is_other = |member: &u64| {
+            *member != self.inner.me && self.state().removal_notice(*member).is_none()
+        };
+        let others = self.connected().into_iter().filter(is_other);
         let asked = others.map(|member| async move {
             Some((member, self.ask_for::<Vec<ReplicaChecksums>>(member, Ask::Checksums).await?))
         });
