@@ -2,7 +2,7 @@
 //!
 //! 1. `presence` verifies that it is the store that has the earlier files, and `users` that all
 //!    nodes see the same one, and that nobody else uses it. `vouching` excuses a member that was
-//!    rolled back while its peers were not. `fence` keeps out nodes that a recovery has left behind.
+//!    rolled back while its peers were not. `fence` keeps out nodes that a recovery left behind.
 //!    `access` runs these checks from the start, and reports a store that cannot be used.
 //! 2. `uploads` puts the file there, after which the replicas delete their copies. `refusals`
 //!    keeps a file that fails from holding up the others.

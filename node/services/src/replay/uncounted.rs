@@ -13,7 +13,6 @@ use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::query::request::{MetricSelector, Partial, ScanPlan, ShardQuery, Slice};
-use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
@@ -77,24 +76,6 @@ async fn survey_new(router: &ShardRouter) -> bool {
         has_all &= is_survey;
     }
     has_all
-}
-
-/// Records that all shards have counted some days again, by this version of the definitions.
-pub(super) async fn note_replayed(
-    router: &ShardRouter,
-    tenant: &Tenant,
-    metric: String,
-    version: u64,
-    days: &[Days],
-) -> Result<(), String> {
-    if router.agreed().state().uncounted.of(tenant, &metric).is_none() {
-        return Ok(());
-    }
-    let starts = [i64::MIN].into_iter().chain(days.iter().map(|days| days.to_ms));
-    let ends = days.iter().map(|days| days.from_ms).chain([i64::MAX]);
-    let times = starts.zip(ends).map(|(from_ms, to_ms)| from_ms..to_ms).collect();
-    narrow(router, Narrowing { tenant: tenant.clone(), metric, version, times, is_survey: false })
-        .await
 }
 
 async fn narrow(router: &ShardRouter, to: Narrowing) -> Result<(), String> {

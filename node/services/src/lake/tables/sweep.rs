@@ -125,7 +125,7 @@ impl Tables {
                 files.extend(copies.files().map(|file| file.name.as_str()));
             }
             if let Some(file) = self.place.first_missing(&files, listed).await? {
-                tracing::warn!(table = %name, file, "a file of an open table is gone; rewriting it");
+                tracing::warn!(table = %name, file, "an open table has lost a file; rewriting it");
                 self.rebuild(work, &name);
             }
         }

@@ -6,12 +6,13 @@ use std::collections::HashMap;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange};
+use tallymesh_cluster::meta::metrics::uncounted::Narrowing;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
+use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::{ForgottenPerson, Order, Stage};
 use crate::documents::replays::KIND;
-use crate::replay::uncounted::note_replayed;
 
 /// Maximum number of finished deletions to keep per tenant, and of failed requests to forget people
 /// besides. The audit log lists all of them.
@@ -360,4 +361,22 @@ pub async fn update_as(
             .await;
     }
     Err(last)
+}
+
+/// Records that all shards have counted some days again, by this version of the definitions.
+async fn note_replayed(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    metric: String,
+    version: u64,
+    days: &[Days],
+) -> Result<(), String> {
+    if router.agreed().state().uncounted.of(tenant, &metric).is_none() {
+        return Ok(());
+    }
+    let starts = [i64::MIN].into_iter().chain(days.iter().map(|days| days.to_ms));
+    let ends = days.iter().map(|days| days.from_ms).chain([i64::MAX]);
+    let times = starts.zip(ends).map(|(from_ms, to_ms)| from_ms..to_ms).collect();
+    let to = Narrowing { tenant: tenant.clone(), metric, version, times, is_survey: false };
+    router.decide(MetaCommand::NarrowUncounted(to)).await
 }
