@@ -168,7 +168,7 @@ test("the Cluster page shows the node's warnings", async ({ page }) => {
     const warnings = page.getByRole("region", { name: "Needs attention" });
     await expect(page.getByRole("region", { name: "Nodes" })).toBeVisible();
     await expect(warnings).toHaveCount(0);
-    await node.send(Array.from({ length: 200 }, (_, i) => ({ event: "click", source: `s${i}` })));
+    await node.send(seed.events.map((event, i) => ({ ...event, source: `s${i}` })));
     await expect(warnings).toContainText("over the cardinality budget");
   } finally {
     await node.remove();
