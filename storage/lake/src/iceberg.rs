@@ -11,8 +11,6 @@ mod groups;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tallymesh_protocol::time::{month_of, rfc3339};
@@ -113,7 +111,7 @@ pub struct ShardPart {
     pub own_columns: usize,
 }
 
-/// A list of some of a shard's files, as it was written.
+/// A list of some of the table's files, as it was written.
 struct Manifest {
     files: Vec<DataFile>,
     name: String,
@@ -131,9 +129,9 @@ pub struct Table {
     /// the number of property columns.
     columns: Value,
     own_columns: usize,
-    /// The manifests of the newest snapshot, by shard. Only these are used again: older ones may
-    /// have been deleted.
-    manifests: BTreeMap<u16, Vec<Manifest>>,
+    /// The manifests of the newest snapshot. Only these are used again: older ones may have been
+    /// deleted.
+    manifests: Vec<Manifest>,
     /// Snapshots with their time in UTC milliseconds, oldest first.
     snapshots: Vec<(i64, Value)>,
     version: i64,
@@ -161,7 +159,7 @@ impl Table {
             of,
             columns,
             own_columns: 0,
-            manifests: BTreeMap::new(),
+            manifests: Vec::new(),
             snapshots: Vec::new(),
             version: 0,
         }
@@ -192,40 +190,32 @@ impl Table {
         let is_wider = self.widen(own);
         // Derived from the clock, so that file names stay unique whichever node publishes.
         let version = (now_ms / 1_000).max(self.version + 1);
-        let mut before = std::mem::take(&mut self.manifests);
+        let mut unused = std::mem::take(&mut self.manifests);
         // These were made while the clock was ahead. Readers would ignore them, and all later ones.
         let past = self.snapshots.partition_point(|(then_ms, _)| *then_ms <= now_ms);
-        let mut has_changed =
-            is_wider || parts.len() != before.len() || past < self.snapshots.len();
+        let is_due = is_wider || past == 0 || past < self.snapshots.len();
         self.snapshots.truncate(past);
         let mut files = Vec::new();
-        for part in parts {
-            has_changed |= !before.contains_key(&part.shard);
-            let mut unused = before.remove(&part.shard).unwrap_or_default();
-            let mut manifests = Vec::new();
-            for group in groups::groups(&part.files) {
-                let has_same = |old: &Manifest| old.files.iter().eq(group.iter().copied());
-                if let Some(position) = unused.iter().position(has_same) {
-                    manifests.push(unused.swap_remove(position));
-                    continue;
-                }
-                let group: Vec<DataFile> = group.into_iter().cloned().collect();
-                let content = self.manifest(&group, version);
-                let name = format!("metadata/m{}-{}.avro", part.shard, &digest(&content)[..16]);
-                let bytes = content.len();
-                manifests.push(Manifest { files: group, name: name.clone(), bytes, version });
-                files.push((name, content));
+        for group in groups::groups(parts.iter().flat_map(|part| &part.files).collect()) {
+            let has_same = |old: &Manifest| old.files.iter().eq(group.iter().copied());
+            if let Some(position) = unused.iter().position(has_same) {
+                self.manifests.push(unused.swap_remove(position));
+                continue;
             }
-            has_changed |= !unused.is_empty();
-            self.manifests.insert(part.shard, manifests);
+            let group: Vec<DataFile> = group.into_iter().cloned().collect();
+            let content = self.manifest(&group, version);
+            let name = format!("metadata/m-{}.avro", &digest(&content)[..16]);
+            let bytes = content.len();
+            self.manifests.push(Manifest { files: group, name: name.clone(), bytes, version });
+            files.push((name, content));
         }
-        if !has_changed && files.is_empty() {
+        if !is_due && files.is_empty() && unused.is_empty() {
             return None;
         }
         let list = self.list(version);
         let list_name = format!("metadata/snap-{version}-{}.avro", &digest(&list)[..16]);
         files.push((list_name.clone(), list));
-        let all = || self.manifests.values().flatten().flat_map(|manifest| &manifest.files);
+        let all = || self.manifests.iter().flat_map(|manifest| &manifest.files);
         let (rows, data_files) = (all().map(|file| file.rows).sum(), all().count() as u64);
         let now_ms = now_ms.saturating_sub(SAID_OLDER_MS);
         let time_ms = self.snapshots.last().map_or(now_ms, |(last_ms, _)| now_ms.max(last_ms + 1));
@@ -239,7 +229,7 @@ impl Table {
         self.snapshots.push((time_ms, snapshot));
         self.version = version;
         let metadata_name = format!("metadata/v{version}.metadata.json");
-        let manifests = self.manifests.values().flatten().map(|manifest| manifest.name.clone());
+        let manifests = self.manifests.iter().map(|manifest| manifest.name.clone());
         let needs = manifests.chain([list_name, metadata_name.clone()]).collect();
         Some(Publication {
             version,
@@ -310,7 +300,7 @@ impl Table {
             record.number(0);
             record
         };
-        let records: Vec<Record> = self.manifests.values().flatten().map(entry).collect();
+        let records: Vec<Record> = self.manifests.iter().map(entry).collect();
         let version = version.to_string();
         avro::file(
             MANIFEST,

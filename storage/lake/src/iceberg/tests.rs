@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use tallymesh_protocol::time::Grain;
 
 use super::*;
@@ -30,7 +32,7 @@ fn table() -> Table {
 }
 
 #[test]
-fn only_lists_of_shards_that_changed_are_written() {
+fn a_version_is_written_only_if_files_changed() {
     let (mut table, none) = (table(), PropertyColumns::default());
     let first =
         table.next(&[part(0, &["a", "b"]), part(1, &[])], &none, NOW_MS).expect("there was none");
@@ -47,10 +49,7 @@ fn only_lists_of_shards_that_changed_are_written() {
         .next(&[part(0, &["a", "b"]), part(1, &["c"])], &none, NOW_MS + 60_000)
         .expect("it changed");
     assert_eq!((second.files.len(), second.rows), (2, 21));
-    assert!(
-        second.version > first.version && second.needs.contains(&first.files[0].0),
-        "the other one is listed again"
-    );
+    assert!(second.version > first.version);
     let summary = &second.metadata["snapshots"][1]["summary"];
     let shard: Value =
         serde_json::from_str(summary["tallymesh.shard.1"].as_str().expect("text")).expect("JSON");
@@ -77,7 +76,7 @@ fn long_part(minutes: std::ops::Range<i64>, copy: &str) -> ShardPart {
 }
 
 #[test]
-fn a_large_shard_rewrites_only_the_manifests_of_files_that_changed() {
+fn a_large_table_rewrites_only_the_manifests_of_files_that_changed() {
     let (mut table, none) = (table(), PropertyColumns::default());
     let mut written = BTreeMap::new();
     // The copy changes, a file is added, one expires, and most of them expire.
@@ -89,22 +88,36 @@ fn a_large_shard_rewrites_only_the_manifests_of_files_that_changed() {
         assert!(manifests.contains(&(next.files.len() - 1)), "{copy}: {}", next.files.len());
         let list = String::from_utf8_lossy(&next.files.last().expect("the list").1).into_owned();
         written.extend(next.files);
-        let needed = next.needs.iter().filter(|name| name.starts_with("metadata/m0-"));
-        assert_eq!(list.matches("metadata/m0-").count(), needed.clone().count());
+        let needed = next.needs.iter().filter(|name| name.starts_with("metadata/m-"));
+        assert_eq!(list.matches("metadata/m-").count(), needed.clone().count());
         let mut entries = 0;
         for name in needed {
             assert!(list.contains(name.as_str()), "the sweep keeps what the list names");
             entries += String::from_utf8_lossy(&written[name]).matches("file:///").count();
         }
-        let mut listed: Vec<_> = table.manifests[&0].iter().flat_map(|one| &one.files).collect();
+        let mut listed: Vec<_> = table.manifests.iter().flat_map(|one| &one.files).collect();
         listed.sort_by_key(|file| &file.path);
         assert!(listed.into_iter().eq(&parts[0].files), "each file is listed once");
         assert_eq!((entries, next.data_files as usize), (parts[0].files.len(), entries));
         assert!(table.next(&parts, &none, NOW_MS).is_none(), "nothing changed");
     }
-    assert_eq!(table.manifests[&0].len(), 1, "a small shard has one manifest");
+    assert_eq!(table.manifests.len(), 1, "a small table has one manifest");
     let emptied = table.next(&[part(0, &[])], &none, NOW_MS).expect("the files are gone");
     assert_eq!((emptied.files.len(), emptied.data_files), (1, 0));
+}
+
+#[test]
+fn new_copies_of_all_shards_take_one_manifest() {
+    let mut table = table();
+    for (copy, manifests) in [("a", 2), ("b", 1)] {
+        let of = |shard: u16| {
+            let first = i64::from(shard) * 50;
+            ShardPart { shard, ..long_part(first..first + 50, &format!("{copy}{shard}")) }
+        };
+        let parts = Vec::from_iter((0..16).map(of));
+        let next = table.next(&parts, &PropertyColumns::default(), NOW_MS).expect("it changed");
+        assert_eq!((next.files.len() - 1, next.data_files), (manifests, 16 * 51));
+    }
 }
 
 #[test]
@@ -117,7 +130,8 @@ fn manifests_are_bounded_whatever_the_times_of_files() {
     for times in [[5, 5, 5], [i64::MIN, -1, i64::MAX], [-2, 0, 1]] {
         let mut files = long_part(0..3_500, "a").files;
         files.iter_mut().zip(times.iter().cycle()).for_each(|(file, ms)| file.from_ms = *ms);
-        let sizes: Vec<usize> = groups::groups(&files).iter().map(Vec::len).collect();
+        let sizes: Vec<usize> =
+            groups::groups(files.iter().collect()).iter().map(Vec::len).collect();
         assert!(sizes.iter().all(|size| (1..=groups::MANIFEST_FILES_MAX).contains(size)));
         assert_eq!(sizes.iter().sum::<usize>(), files.len());
     }
