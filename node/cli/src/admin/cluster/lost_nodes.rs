@@ -143,6 +143,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
     if !args.yes && prompt(&question, "Type yes:")? != "yes" {
         return Err(CliError::Failed("nothing was changed".to_owned()));
     }
+    let loss_before = latest_loss(&client).await;
     let answer = ask(
         &client,
         "/v1/cluster/recover",
@@ -180,9 +181,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         recovered.node
     );
     if !awaited.is_empty() {
-        // Old nodes do not record losses.
-        let losses = client.get_json::<serde_json::Value>("/v1/cluster/losses", &[]).await;
-        let advice = if losses.is_ok_and(|losses| losses["data"][0].is_object()) {
+        let advice = if latest_loss(&client).await > loss_before {
             "Answers that may lack events say so until you dismiss the loss"
         } else {
             "No record of the loss was found. Without one, answers do not mention it, and unused \
@@ -191,6 +190,12 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         eprintln!("{advice}: tallymesh cluster losses");
     }
     Ok(())
+}
+
+/// The id of the latest loss that is on record. Old nodes record none.
+async fn latest_loss(client: &Client) -> Option<u64> {
+    let losses: serde_json::Value = client.get_json("/v1/cluster/losses", &[]).await.ok()?;
+    losses["data"].as_array()?.iter().filter_map(|loss| loss["id"].as_u64()).max()
 }
 
 fn print(text: &str) -> Result<(), CliError> {
