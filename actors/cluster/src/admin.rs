@@ -496,8 +496,6 @@ impl Cluster {
         from_version: u64,
         definitions: Vec<tallymesh_protocol::definition::MetricDefinition>,
     ) -> Result<(), AdminError> {
-        self.propose(MetaCommand::Define { from_version, definitions }, PROPOSE_TIMEOUT)
-            .await
-            .map_err(AdminError)
+        self.change(&Author::default(), MetaCommand::Define { from_version, definitions }).await
     }
 }

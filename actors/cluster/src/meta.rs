@@ -40,6 +40,7 @@ use clickhouse::{Spread, Spreads};
 use documents::{DocumentChange, Documents};
 use keys::{KeyRecord, Keys};
 use metrics::dimension_history::DimensionHistory;
+use metrics::earlier::EarlierDefinitions;
 use metrics::uncounted::{Narrowing, UncountedTimes};
 use settings::{Copies, IntakeSettings, SettingsChange};
 use tenants::{TenantLimits, TenantRecord};
@@ -119,6 +120,9 @@ pub struct MetaState {
     pub tenants: BTreeMap<Tenant, TenantRecord>,
     #[serde(default, skip_serializing_if = "DimensionHistory::is_empty")]
     pub counted: DimensionHistory,
+    /// `None` until the first audited change after all members know it; use [`Self::past_of`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier: Option<Arc<EarlierDefinitions>>,
     #[serde(default, skip_serializing_if = "UncountedTimes::is_none")]
     pub uncounted: UncountedTimes,
     #[serde(default)]

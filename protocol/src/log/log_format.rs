@@ -73,5 +73,8 @@ pub const FORMAT_UNCOUNTED: u16 = 24;
 /// several passes, of which an older build would take the first for the last. Only used if all
 /// members run a build that supports it.
 pub const FORMAT_PASSES: u16 = 25;
+/// 26: no new entries for shards, but a cluster remembers the earlier definitions of its metrics,
+/// which older builds would not know.
+pub const FORMAT_EARLIER: u16 = 26;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_PASSES;
+pub const FORMAT: u16 = FORMAT_EARLIER;

@@ -59,6 +59,13 @@ impl MetricDefinition {
         )
     }
 
+    /// Whether two definitions are the same apart from their descriptions.
+    pub fn counts_like(&self, other: &Self) -> bool {
+        let Self { name, event, dimensions, value, filter, description: _ } = self;
+        (name, event, dimensions, value, filter)
+            == (&other.name, &other.event, &other.dimensions, &other.value, &other.filter)
+    }
+
     /// Whether the metric uses properties of user profiles.
     pub fn uses_profiles(&self) -> bool {
         let of_filters = self
@@ -162,6 +169,16 @@ pub fn ready_made() -> MetricDefinition {
     }
 }
 
+/// All definitions by which events are counted: a tenant's own, and then the built-in one unless
+/// they replace it.
+pub fn with_ready_made(mut own: Vec<MetricDefinition>) -> Vec<MetricDefinition> {
+    let ready_made = ready_made();
+    if own.iter().all(|definition| definition.name != ready_made.name) {
+        own.push(ready_made);
+    }
+    own
+}
+
 fn length_bit(event: &str) -> u64 {
     1 << (event.len() % 64)
 }
@@ -221,9 +238,7 @@ impl DefinitionSet {
         definitions: Vec<MetricDefinition>,
     ) -> Result<Self, DefinitionError> {
         let mut set = Self { version, own: definitions.len(), ..Self::default() };
-        let ready_made = Some(ready_made())
-            .filter(|ready_made| definitions.iter().all(|d| d.name != ready_made.name));
-        for definition in definitions.into_iter().chain(ready_made) {
+        for definition in with_ready_made(definitions) {
             let fail = |detail: String| DefinitionError { metric: definition.name.clone(), detail };
             let name_is_bad = |n: &str| {
                 n.is_empty()

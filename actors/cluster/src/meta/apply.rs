@@ -127,7 +127,7 @@ impl MetaState {
                 if matches!(*command, MetaCommand::Audited { .. }) {
                     return Err("an audited command contains another one".to_owned());
                 }
-                self.apply_one(*command)?;
+                self.noting_earlier(&entry, |state| state.apply_one(*command))?;
                 self.audit.push(&entry);
                 Ok(())
             }

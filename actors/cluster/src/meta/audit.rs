@@ -27,6 +27,8 @@ const ENTRIES_MAX: usize = 2_000;
 const BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the old or new value in an entry, in bytes of JSON.
 const VALUE_BYTES_MAX: usize = 8 << 10;
+/// The action of entries about the definitions of metrics.
+pub(super) const DEFINITIONS_CHANGE: &str = "definitions.change";
 
 /// Who asked for a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -256,10 +258,10 @@ impl Subject {
             }
             MetaCommand::Define { .. } => {
                 let tenant = tallymesh_protocol::hash::DEFAULT_TENANT.to_owned();
-                new("definitions.change", tenant.clone(), Of::Definitions(tenant))
+                new(DEFINITIONS_CHANGE, tenant.clone(), Of::Definitions(tenant))
             }
             MetaCommand::DefineFor { tenant, .. } => {
-                new("definitions.change", tenant.to_string(), Of::Definitions(tenant.to_string()))
+                new(DEFINITIONS_CHANGE, tenant.to_string(), Of::Definitions(tenant.to_string()))
             }
             MetaCommand::SetSchemas { tenant, event, .. } => {
                 new("schema.change", event.clone(), Of::Schemas(tenant.to_string(), event.clone()))

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_cluster::bootstrap::NodeDescriptor;
+use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
 use tallymesh_cluster::meta::group::machine::MetaMachine;
 use tallymesh_cluster::meta::group::{META, MetaGroup, MetaStorage};
 use tallymesh_cluster::meta::metrics::configured::with_configured;
@@ -295,9 +296,9 @@ async fn apply_agreed(
     } else if let Some(definitions) =
         with_configured(&state, &theirs.definitions, &mine.definitions)
     {
-        meta.decide(MetaCommand::Define { from_version: theirs.definitions_version, definitions })
-            .await
-            .map_err(invalid)?;
+        let define = MetaCommand::Define { from_version: theirs.definitions_version, definitions };
+        let audited = with_audit_entry(&state, define, &Author::default(), options.clock.wall_ms());
+        meta.decide(audited.map_err(invalid)?).await.map_err(invalid)?;
     }
     let state = meta.state();
     let wanted = state.settings.as_ref().ok_or_else(unknown)?;

@@ -395,7 +395,7 @@ async fn delete(
         return Ok(Json(same));
     }
     let Plan { by_day: all, back, days, names, to_read } =
-        plan(&app.router, &caller.tenant, which).await?;
+        plan(&app.router, &caller.tenant, which, asked.dry_run).await?;
     let order = order_of(&app, &caller, name, names, days, to_read, back);
     if !asked.dry_run {
         order::begin(&app.router, &caller.author(), &caller.tenant, &order)

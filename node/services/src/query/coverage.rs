@@ -6,7 +6,7 @@
 //! of events that exist. Two things do not show in these numbers:
 //!
 //! - The latest minutes cannot be compared, so the metric must have been counting before them.
-//! - Windows of an earlier definition may hold other events or dimensions. The audit log says when
+//! - Windows of an earlier definition may hold other events or dimensions. The metadata says when
 //!   the definition changed.
 
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use super::Run;
 use crate::documents::replays::Stamp;
 use crate::replay::days::ahead_ms;
-use crate::replay::earlier::{changed_ms, counts_fewer, counts_others};
+use crate::replay::earlier::{counts_fewer, counts_others};
 use crate::replay::order;
 
 /// This most recent period is left out of the comparison, because events keep arriving between the
@@ -188,8 +188,9 @@ impl Run {
     ) -> Option<bool> {
         let (agreed, tenant) = (self.service().agreed(), &self.caller().tenant);
         let definition = &agreed.definitions_of(tenant).get(&counted.metric)?.definition;
+        let past = agreed.state().past_of(tenant, &counted.metric);
         let changed_ms = |differs: &dyn Fn(&MetricDefinition) -> bool| {
-            changed_ms(&agreed.state().audit, tenant.as_str(), &counted.metric, differs)
+            past.replaced_ms(differs).max(past.returned_ms)
         };
         // The days around a change that have been counted again since.
         let replayed = |changed_ms: i64| {

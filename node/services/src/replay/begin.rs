@@ -176,12 +176,7 @@ pub async fn define_with_past(
     let mut definitions: Vec<MetricDefinition> =
         set.iter().map(|known| known.definition.clone()).collect();
     let known = definitions.iter().find(|known| known.name == definition.name).cloned();
-    // Definitions that differ only in their description are the same metric.
-    let told = |known: &MetricDefinition| MetricDefinition {
-        description: definition.description.clone(),
-        ..known.clone()
-    };
-    if known.as_ref().is_some_and(|known| told(known) != *definition) {
+    if known.as_ref().is_some_and(|known| !known.counts_like(definition)) {
         return Err(bad(
             "as",
             format!("there is another metric `{}`: choose a name with `as`", definition.name),

@@ -202,8 +202,7 @@ pub(super) async fn has_earlier_counts(
 ) -> Result<bool, Problem> {
     let (now, agreed) = (&known.definition, router.agreed());
     let was_wider = |earlier: &_| earlier::may_count_more(earlier, now);
-    let changed_ms =
-        earlier::replaced_ms(&agreed.state().audit, tenant.as_str(), &now.name, &was_wider);
+    let changed_ms = agreed.state().past_of(tenant, &now.name).replaced_ms(was_wider);
     let Some(changed_ms) = changed_ms else { return Ok(false) };
     let before = days.range(..changed_ms.saturating_add(ahead_ms(router))).copied().collect();
     let names = now.event.iter().cloned().collect();

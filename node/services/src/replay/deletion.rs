@@ -26,7 +26,6 @@ use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tokio::time::Instant;
 
 use super::days::{LeftOut, ahead_ms, has_earlier_counts, survey};
-use super::earlier::replaced_ms;
 use super::order::EventDeletion;
 
 /// Maximum wait for the shards to count the events.
@@ -250,7 +249,8 @@ fn bad(detail: String) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail)
 }
 
-/// Finds the events, and checks that every metric that counted them can be recomputed.
+/// Finds the events, and checks that every metric that counted them can be recomputed. A dry run
+/// saves the second count, which only a deletion that is carried out needs.
 ///
 /// # Errors
 /// There are no such events; a shard does not answer; or some raw events of an affected day are
@@ -259,9 +259,14 @@ pub async fn plan(
     router: &ShardRouter,
     tenant: &Tenant,
     which: ShardEventsQuery,
+    is_dry_run: bool,
 ) -> Result<Plan, Problem> {
     check_age(router, &which).await?;
-    let (by_day, arrived_by_ms) = count_arrived(router, &which).await?;
+    let (by_day, arrived_by_ms) = if is_dry_run {
+        (by_day(count(router, &which, None).await?), None)
+    } else {
+        count_arrived(router, &which).await?
+    };
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
         return Err(bad("none of these events is still kept".to_owned()));
@@ -292,8 +297,8 @@ pub async fn plan(
     let counted =
         |earlier: &MetricDefinition| earlier.event.iter().any(|name| plain.contains(name));
     let has_counted = |now: &&MetricDefinition| {
-        replaced_ms(&agreed.state().audit, tenant.as_str(), &now.name, &counted)
-            .is_some_and(|at_ms| *first < at_ms.saturating_add(ahead_ms(router)))
+        let until_ms = agreed.state().past_of(tenant, &now.name).replaced_ms(counted);
+        until_ms.is_some_and(|at_ms| *first < at_ms.saturating_add(ahead_ms(router)))
     };
     let others = set.iter().filter(|known| !counts(known)).map(|known| &known.definition);
     stays.extend(others.filter(has_counted));

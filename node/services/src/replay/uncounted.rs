@@ -93,13 +93,12 @@ async fn narrow(router: &ShardRouter, to: Narrowing) -> Result<(), String> {
 /// The times in which a metric that is defined again may hold events that it would not count now:
 /// those of another definition, and deleted ones. They would make up for events that it lacks.
 fn stale_times(state: &MetaState, tenant: &Tenant, now: &MetricDefinition) -> Vec<Range<i64>> {
-    let (log, name) = (&state.audit, &now.name);
-    let Some(back_ms) = earlier::changed_ms(log, tenant.as_str(), name, &|_| false) else {
+    let (past, name) = (state.past_of(tenant, &now.name), &now.name);
+    let Some(back_ms) = past.returned_ms else {
         return Vec::new();
     };
     let was_wider = |earlier: &_| earlier::may_count_more(earlier, now);
-    let of_other = earlier::replaced_ms(log, tenant.as_str(), name, &was_wider)
-        .filter(|at_ms| *at_ms >= back_ms);
+    let of_other = past.replaced_ms(was_wider).filter(|at_ms| *at_ms >= back_ms);
     let missed = order::all(state, tenant).into_iter().filter(|order| {
         let metrics = order.metrics(tenant);
         order.taken() > 0

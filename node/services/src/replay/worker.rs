@@ -5,6 +5,7 @@
 //! the shard has all rows, and otherwise starts that shard again. Entries that the old leader still
 //! proposes belong to an earlier attempt and are ignored.
 
+mod outdated;
 mod swap;
 
 use std::sync::Arc;
@@ -246,19 +247,8 @@ impl Replays {
             // An earlier leader finished the shard but could not report it.
             return Ok(ShardProgress { stage: Stage::Ready, read: 0, taken: status.taken });
         }
-        let definitions = self.router.definitions_of(tenant);
-        let is_as_it_was = match &order.back {
-            Some(back) if !back.people.is_empty() => true,
-            Some(back) => definitions.iter().map(|known| &known.definition).eq(&back.definitions),
-            None => definitions
-                .get(&order.definition.name)
-                .is_some_and(|known| known.definition == order.definition),
-        };
-        if !is_as_it_was {
-            return Err(ReplayError::Permanent(
-                "a metric was changed or removed meanwhile".to_owned(),
-            ));
-        }
+        outdated::check(self.router.agreed().state(), tenant, order)
+            .map_err(ReplayError::Permanent)?;
         let attempt = self.ids.next() as u64;
         let has_passes = self.router.agreed().state().all_read(FORMAT_PASSES);
         if has_passes && order.back.is_some() {

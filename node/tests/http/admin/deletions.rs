@@ -4,6 +4,7 @@
 mod timing;
 
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
 
@@ -284,6 +285,11 @@ async fn a_deletion_leaves_a_metric_that_holds_counts_of_an_earlier_definition()
     send(&node, None, &events("purchase", 30)).await;
     send(&node, None, &events("order", 50)).await;
     define("sales", "order").await;
+    // The audit log forgets these changes, as it does in any cluster that runs for long.
+    let (entry, command) = (" ".repeat(1 << 20), MetaCommand::RemoveKey { id: "none".into() });
+    let filler = MetaCommand::Audited { entry, command: command.into() };
+    node.node().app().router.decide(filler).await.expect("decided");
+    assert_eq!(node.node().app().router.agreed().state().audit.entries.len(), 1);
     send(&node, Some("oops"), &events("order", 3)).await;
     let done = node.take_back("/v1/events/delete", json!({"import": "oops"})).await;
     assert_eq!((&done["events"], &done["stays"]), (&json!(3), &json!(["sales"])), "{done}");

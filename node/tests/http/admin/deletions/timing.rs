@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node_services::replay::deletion::check_repeat;
-use tallymesh_node_services::replay::order;
+use tallymesh_node_services::replay::order::{self, Order};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 use super::send;
@@ -116,4 +116,55 @@ async fn an_event_that_was_dated_ahead_keeps_a_property_that_its_metric_gained_l
     clock.advance(2 * HOUR_MS);
     let got = node.get("/v1/query?metric=buy&range=1d&group_by=source,plan").await.body;
     assert_eq!(got["data"][0]["group"], json!({"source": null, "plan": "pro"}), "{got}");
+}
+
+/// Plans the deletion of an import while the metric `m` counts its event, and carries it out after
+/// other requests. Returns why it failed, if it did.
+async fn failure_after(requests: &[(&str, Value)]) -> Option<String> {
+    let node = TestNode::start().await;
+    let (router, tenant) = (&node.node().app().router, Default::default());
+    let all = || order::all(router.agreed().state(), &tenant);
+    let until_all_have_ended = async || {
+        let is_running = || all().iter().any(Order::is_running);
+        in_time("the orders", async {
+            while is_running() {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
+    };
+    define(&node, "buy", &[]).await;
+    send(&node, Some("oops"), &event(&node, "buy", "a")).await;
+    // A first deletion provides the plan, as a real one would not wait for this test.
+    delete(&node).await;
+    send(&node, Some("oops"), &event(&node, "buy", "b")).await;
+    let mut planned = Order { number: 1, ended_ms: None, shards: [].into(), ..all().remove(0) };
+    planned.back.as_mut().expect("a deletion").arrived_by_ms = Some(node.node().app().now_ms());
+    for (path, body) in requests {
+        let got = node.post_json(path, body).await;
+        assert!(got.is_ok(), "{got:?}");
+        until_surveyed(&node).await;
+        until_all_have_ended().await;
+    }
+    order::begin(router, &Default::default(), &tenant, &planned).await.expect("begins");
+    until_all_have_ended().await;
+    let failure = all().into_iter().find(|order| order.number == 1).expect("it is kept").failure;
+    assert_eq!(counted(&node, "m").await[0], u64::from(failure.is_some()), "{failure:?}");
+    failure
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_deletion_fails_only_if_a_metric_with_its_events_changes() {
+    let define = |definition| ("/v1/definitions", definition);
+    let new = define(json!({"name": "new", "event": ["buy"]}));
+    let harmless = [
+        define(json!({"name": "other", "event": ["view"]})),
+        define(json!({"name": "m", "event": ["buy"], "description": "Sales"})),
+        new.clone(),
+    ];
+    assert_eq!(failure_after(&harmless).await, None);
+    let changed = [define(json!({"name": "m", "event": ["buy"], "dimensions": ["plan"]}))];
+    assert!(failure_after(&changed).await.is_some_and(|why| why.contains("`m`")));
+    let replayed = [new, ("/v1/replays", json!({"metric": "new"}))];
+    assert!(failure_after(&replayed).await.is_some_and(|why| why.contains("`new`")));
 }
