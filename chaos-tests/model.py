@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Runs random steps against one real node, and compares its answers with plain lists of events.
+"""Runs random steps against real nodes, and compares their answers with plain lists of events.
 
 A seed fixes the steps; event times are relative to the start. Exits with 1 after a fault, and then
-keeps the node's directory. SQL is checked if `tallymesh-sql` lies beside the binary.
+keeps the nodes' directory. SQL is checked if `tallymesh-sql` lies beside the binary.
 """
 
 import argparse
@@ -10,18 +10,17 @@ import json
 import random
 import shutil
 import signal
-import socket
-import subprocess
 import sys
 import tempfile
+import threading
 import time
-import urllib.error
 import urllib.parse
-import urllib.request
 from collections import Counter, defaultdict
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from zoneinfo import ZoneInfo
+
+from model_cluster import Cluster, wait_for
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 NAMES, LABELS, USERS = ["view", "buy", "quit"], ["i0", "i1", "i2"], [f"u{n}" for n in range(14)]
@@ -32,6 +31,7 @@ FIELDS = {
     "user_id": USERS[:10],
     "anonymous_id": USERS[10:],
     "value": [0, 1, -3, 2.5, 7, 1e9, 0.125],
+    "weight": [1, 1, 1, 0.5, 1.5, 10],
 }
 PROPERTIES = {
     "plan": ["free", "pro", 'é"x'],
@@ -62,6 +62,7 @@ STEPS = {
     "restore": 1,
     "crowd": 2,
 }
+FLEET_STEPS = {"move": 3, "lose": 2, "replace": 1, "freeze": 2, "blackout": 1, "interrupt": 3}
 
 
 def same(what, got, want):
@@ -71,18 +72,6 @@ def same(what, got, want):
         if got.get(key) != want.get(key)
     ]
     assert not wrong, f"{what}: {len(wrong)} of {len(want)} differ; (key, got, want): {wrong[:4]}"
-
-
-def wait_for(what, look, seconds=90):
-    deadline = time.monotonic() + seconds
-    while not look():
-        assert time.monotonic() < deadline, f"waited {seconds} s for {what}"
-        time.sleep(0.1)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
 
 
 def millis(date):
@@ -117,97 +106,31 @@ def bucket(ms, step, zone):
     return round(local.replace(hour=0, minute=0, fold=0).timestamp() * 1000)
 
 
-def aggregate(events, key, aggs, field):
+def aggregate(events, key, aggs, field, weight=lambda event: event.get("weight", 1)):
     groups, rows = defaultdict(list), {}
     for event in sorted(events, key=lambda e: e["timestamp"]):
         groups[key(event)].append(event)
     for group, members in groups.items():
-        values = [float(text(e, field)) for e in members if text(e, field) not in (None, "n/a")]
+        valued = [e for e in members if text(e, field) not in (None, "n/a")]
+        values = [float(text(e, field)) for e in valued]
         row = {
-            "count": len(members),
+            "count": sum(map(weight, members)),
             "users": len({e.get("user_id", e.get("anonymous_id")) for e in members} - {None}),
         }
         if values:
-            row.update(sum=sum(values), min=min(values), max=max(values), last=values[-1])
+            total = sum(value * weight(e) for value, e in zip(values, valued))
+            row.update(sum=total, min=min(values), max=max(values), last=values[-1])
         rows[group] = [row.get(agg) for agg in aggs]
     return rows
 
 
-class Node:
-    def __init__(self, binary, port, home, settings):
-        self.binary, self.home, self.url, self.process = (
-            binary,
-            home,
-            f"http://127.0.0.1:{port}",
-            None,
-        )
-        self.settings = {
-            "http.addr": f"127.0.0.1:{port}",
-            "node.data_dir": home / "data",
-            **settings,
-        }
-
-    def options(self):
-        return [f"--set={key}={value}" for key, value in self.settings.items()]
-
-    def start(self):
-        with open(self.home / "node.log", "a") as log:
-            self.process = subprocess.Popen(
-                [self.binary, "serve", *self.options()], stdout=log, stderr=log
-            )
-        wait_for("the node to start", self.is_ready)
-
-    def is_ready(self):
-        assert self.process.poll() is None, "the node does not start"
-        try:
-            return urllib.request.urlopen(self.url + "/ready", timeout=5).status == 200
-        except OSError:
-            return False
-
-    def stop(self, how):
-        self.process.send_signal(how)
-        wait_for("the node to stop", lambda: self.process.poll() is not None)
-
-    def command(self, *words):
-        done = subprocess.run([self.binary, *words], capture_output=True, text=True, timeout=120)
-        assert done.returncode == 0, f"{words[0]} failed: {done.stdout}{done.stderr}"
-
-    def call(self, path, body=None, method=None, headers=(), may_refuse=False):
-        """Returns the answer, or None after a refusal that is allowed. Retries 429 and 503."""
-        request = urllib.request.Request(
-            f"{self.url}/v1/{path}",
-            body and json.dumps(body).encode(),
-            {"content-type": "application/json", **dict(headers)},
-            method=method,
-        )
-        for _ in range(60):
-            try:
-                return json.load(urllib.request.urlopen(request, timeout=90))
-            except urllib.error.HTTPError as error:
-                print("  refused:", problem := f"{error.code} {path} {error.read().decode()}")
-            if problem.startswith("422") and (may_refuse or "unknown_dimension" in problem):
-                return None
-            assert problem.startswith(("429", "503")), problem
-            time.sleep(1)
-        raise AssertionError(problem)
-
-    def pages(self, path, query):
-        rows, cursor = [], {}
-        while page := self.call(
-            f"{path}?{urllib.parse.urlencode({**query, **cursor}, doseq=True)}"
-        ):
-            rows += page["data"]
-            if not page["cursor"]:
-                return rows, page["receipt"]
-            cursor = {"cursor": page["cursor"]}
-        return [], None
-
-
 class Model:
-    """What the node should have. Each of STEPS is a method that changes both."""
+    """What the cluster should have. Each step is a method that changes both."""
 
-    def __init__(self, node, rng):
-        self.node, self.rng, self.now, self.seen = node, rng, int(time.time() * 1000), Counter()
+    def __init__(self, cluster, rng):
+        self.cluster, self.rng = cluster, rng
+        self.now, self.seen = int(time.time() * 1000), Counter()
+        self.fleet_steps = FLEET_STEPS if cluster.is_fleet else {}
         # All that was ever sent, by time. Times are unique, so that `last` has no ties.
         self.sent = {}
         self.stored = {}  # raw events, by id
@@ -269,8 +192,12 @@ class Model:
             return
         known = self.stored.keys() | self.forgotten
         new = {e["event_id"]: labelled(e) for e in events if e["event_id"] not in known}
-        answer = self.node.call("events", events, headers={"Import-Label": label} if label else {})
-        same("accepted", {"count": answer["count"]}, {"count": len(new)})
+        answer = self.cluster.call(
+            "events", events, headers={"Import-Label": label} if label else {}
+        )
+        # An attempt that failed may have stored some.
+        least = 0 if self.cluster.has_retried else len(new)
+        assert least <= answer["count"] <= len(new), f"{len(new)} events are new: {answer}"
         self.stored |= new
         for metric in self.metrics:
             self.counted[metric] |= self.matching(metric, new)
@@ -296,31 +223,34 @@ class Model:
             "value": self.rng.choice(["value", "properties.amount"]),
         }
         print("  ", self.metrics[name])
-        self.node.call("definitions", self.metrics[name])
+        self.cluster.call("definitions", self.metrics[name])
         if self.rng.random() < 0.6:
             self.replay(name)
 
     def remove(self):
         for name in self.rng.sample(self.defined(), min(1, len(self.defined()))):
             print("  ", name)
-            self.node.call(f"definitions/{name}", method="DELETE")
+            self.cluster.call(f"definitions/{name}", method="DELETE")
             self.removed[name] = self.metrics.pop(name)
 
     def job(self, path, body, listing, avoid=lambda event: False):
         """Starts a job, disturbs it, and waits for its end. Returns its plan, or None if it is refused."""
         print("  ", body)
-        if not (plan := self.node.call(path, body, may_refuse=True)):
+        if not (plan := self.cluster.call(path, body, may_refuse=path != "events/forget")):
             return None
-        for step in self.some(
-            ["send", "send", "send", "kill", "kill", "restart", "backup", "restore"], 3
-        ):
+
+        def ended():
+            jobs = self.cluster.call(listing)["data"]
+            if all(job["ended"] for job in jobs):
+                return [job for job in jobs if job["began"] == plan["began"]]
+
+        steps = ["send", "send", "send", "kill", "kill", "restart", "backup", "restore"]
+        for step in self.some(steps + list(self.fleet_steps), 3):
             time.sleep(self.rng.random() * 0.4)
+            self.seen["disturbed"] += not ended()
             print("   meanwhile", step)
-            self.send(avoid=avoid) if step == "send" else getattr(self, step)()
-        wait_for(
-            f"{path} to end", lambda: all(job["ended"] for job in self.node.call(listing)["data"])
-        )
-        ends = [job for job in self.node.call(listing)["data"] if job["began"] == plan["began"]]
+            getattr(self, step)(**({"avoid": avoid} if step in ("send", "interrupt") else {}))
+        ends = wait_for(f"{path} to end", ended)
         assert [job["state"] for job in ends] == ["done"] and not plan.get("left_out"), (
             f"{plan} ended as {ends}"
         )
@@ -383,20 +313,63 @@ class Model:
             self.forgotten |= {key for key, e in self.stored.items() if is_meant(e)}
             self.stored = {key: e for key, e in self.stored.items() if not is_meant(e)}
 
+    def victim(self):
+        """Picks a node after starting all, so that a fleet keeps its majority without it."""
+        self.cluster.start()
+        node = self.rng.choice(self.cluster.nodes)
+        print("  ", node.name)
+        return node
+
     def restart(self, how=signal.SIGTERM):
-        self.node.stop(how)
-        self.node.settings |= {
+        node = self.victim()
+        node.stop(how)
+        node.settings |= {
             key: self.rng.choice(["1MiB", "1MiB", "1GiB"]) for key in ("lake.hot", "lake.raw")
         }
-        self.node.start()
+        self.cluster.start()
 
     def kill(self):
         self.restart(signal.SIGKILL)
 
+    def lose(self):
+        """The node misses the next steps."""
+        self.victim().stop()
+
+    def interrupt(self, **options):
+        """Loses a node while events are on their way."""
+        killer = threading.Timer(self.rng.random() * 0.03, self.victim().stop)
+        killer.start()
+        for _ in range(3):
+            self.send(**options)
+        killer.join()
+
+    def replace(self):
+        """A node comes back with an empty disk."""
+        self.cluster.heal()
+        node = self.victim()
+        node.stop()
+        shutil.rmtree(node.data)
+        self.cluster.heal()
+
+    def freeze(self):
+        """Like `lose`, but the node wakes up believing that it still leads."""
+        self.cluster.frozen = self.victim()
+        self.cluster.frozen.process.send_signal(signal.SIGSTOP)
+
+    def blackout(self):
+        self.cluster.stop()
+        self.cluster.start()
+
+    def move(self):
+        to, shard = self.victim().name, str(self.rng.randrange(self.cluster.shards))
+        self.cluster.command(
+            "cluster", "move", shard, to, "--wait=10", "--url", self.cluster.any().url
+        )
+
     def crowd(self):
         """Uses up `lake.raw` and a budget of keys, so that history moves to files."""
         ballast = {"event": "ballast", "timestamp": self.now - self.rng.choice(self.ages)}
-        self.node.call(
+        self.cluster.call(
             "events",
             [
                 {**ballast, "source": f"s{n}", "pad": self.rng.randbytes(2000).hex()}
@@ -404,19 +377,26 @@ class Model:
             ],
         )
         self.backup()  # writes snapshots, without which no raw event moves
-        time.sleep(1.5)  # history moves to files once a second
+        time.sleep(self.rng.uniform(0, 1.5))  # history moves to files once a second
+        for step in self.some(["kill", *self.fleet_steps], 1):
+            print("   meanwhile", step)
+            getattr(self, step)()
+        time.sleep(1)
 
     def backup(self):
-        self.node.command("backup", self.node.home / "backup", "--url", self.node.url)
+        self.cluster.command(
+            "backup", self.cluster.home / "backup", "--url", self.cluster.any().url
+        )
 
     def restore(self):
         self.backup()
-        self.node.stop(signal.SIGKILL)
-        for folder in ("data", "store"):
-            shutil.rmtree(self.node.home / folder, ignore_errors=True)
-        self.node.command("restore", self.node.home / "backup", *self.node.options())
-        shutil.rmtree(self.node.home / "backup")
-        self.node.start()
+        self.cluster.stop()
+        home, nodes = self.cluster.home, self.cluster.nodes
+        for folder in [home / "store", *(node.data for node in nodes)]:
+            shutil.rmtree(folder, ignore_errors=True)
+        self.cluster.command("restore", home / "backup", *nodes[0].options())
+        shutil.rmtree(home / "backup")
+        self.cluster.heal()
 
     def check_query(self):
         metric, step = (
@@ -440,7 +420,7 @@ class Model:
             **self.period({"1m": DAY, "15m": 3 * DAY, "1h": 30 * DAY}.get(step)),
             **self.rng.choice([{}, {}, {"limit": 25}, {"exact": int(len(aggs) == 2)}]),
         }
-        rows, receipt = self.node.pages("query", query)
+        rows, receipt = self.cluster.pages("query", query)
         if not receipt:  # no event of that time has the property
             return
         self.seen.update(receipt["sources"] + ["complete" if receipt["complete"] else "incomplete"])
@@ -499,27 +479,48 @@ class Model:
             "filter": ["!event:ballast", *self.some(FILTERS, 1)],
             **self.period(),
         }
-        rows, _ = self.node.pages("events", {**query, "limit": self.rng.choice([37, 500])})
+        rows, _ = self.cluster.pages("events", {**query, "limit": self.rng.choice([37, 500])})
         got = [
-            {"properties": {}, **row, "timestamp": millis(row["timestamp"]), "received": None}
+            {
+                "properties": {},
+                "weight": 1,
+                **row,
+                "timestamp": millis(row["timestamp"]),
+                "received": None,
+            }
             for row in rows
         ]
         want = [
-            {**e, "received": None}
+            {"weight": 1, **e, "received": None}
             for e in sorted(self.stored.values(), key=lambda e: -e["timestamp"])
             if int(query["from"]) <= e["timestamp"] < int(query["to"])
             and matches(e, NAMES, query["filter"])
         ]
         same(f"events {query}", dict(enumerate(got)), dict(enumerate(want)))
 
+    def check_funnel(self):
+        """Journey rows travel between shards. Each event of a person must have exactly one."""
+        by, query = self.rng.choice(["event", "plan"]), self.period(40 * DAY)
+        query |= {"steps": "|".join(NAMES) + ",buy", "count": "entries", "group_by": by}
+        if answer := self.cluster.call(f"funnel?{urllib.parse.urlencode(query)}"):
+            got = Counter({row["group"][by]: row["steps"][0]["people"] for row in answer["data"]})
+            want = Counter(
+                text(e, by)
+                for e in self.stored.values()
+                if int(query["from"]) <= e["timestamp"] < int(query["to"])
+                and e.keys() & {"user_id", "anonymous_id"}
+            )
+            same(f"funnel {query} {answer['receipt']}", +got, want)
+            self.seen["funnel"] += 1
+
     def check_sql(self):
-        def check(statement, events, field):
+        def check(statement, events, field, **options):
             body = {
                 "query": statement + " group by 1",
                 "settings": {"metric_engine": self.rng.random() < 0.5},
             }
-            rows = self.node.call("sql", body)["rows"]
-            want = aggregate(events.values(), lambda e: text(e, by), aggs, field)
+            rows = self.cluster.call("sql", body)["rows"]
+            want = aggregate(events.values(), lambda e: text(e, by), aggs, field, **options)
             same(body, {row[0]: row[1:] for row in rows}, want)
             self.seen["sql"] += 1
 
@@ -536,6 +537,7 @@ class Model:
             f"select {group}, {', '.join(columns[: len(aggs)])} from events where event <> 'ballast'",
             self.stored,
             "value",
+            weight=lambda event: 1,
         )
         metric, table = (
             self.rng.choice(list(self.metrics)),
@@ -553,17 +555,17 @@ class Model:
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path)
-    for option, default in {"--seed": 1, "--steps": 50}.items():
+    for option, default in {"--seed": 1, "--steps": 50, "--nodes": 1}.items():
         parser.add_argument(option, type=int, default=default)
     args = parser.parse_args()
     rng, home = (
         random.Random(args.seed),
         Path(tempfile.mkdtemp(prefix=f"tallymesh-model-{args.seed}-")),
     )
-    node = Node(
+    cluster = Cluster(
         args.binary.resolve(),
-        free_port(),
         home,
+        args.nodes,
         {
             "cluster.shards": rng.choice([1, 2, 4]),
             "windows.lateness": rng.choice(["100ms", "100ms", "2s", "2m"]),
@@ -574,23 +576,30 @@ def main():
             **rng.choice([{}, {"lake.url": home / "store"}]),
         },
     )
-    model = Model(node, rng)
-    checks = [model.check_query] * 8 + [model.check_events]
+    model = Model(cluster, rng)
+    steps = STEPS | model.fleet_steps
+    checks = [model.check_query] * 8 + [model.check_events, model.check_funnel]
     checks += [model.check_sql] * args.binary.with_name("tallymesh-sql").exists()
     try:
-        node.start()
+        cluster.heal()
         model.post([model.new_event(0) for _ in range(40)])  # so that every name is known
         if rng.random() < 0.7:
             model.crowd()
-        for number, step in enumerate(rng.choices(list(STEPS), list(STEPS.values()), k=args.steps)):
+        for number, step in enumerate(rng.choices(list(steps), list(steps.values()), k=args.steps)):
             print(number, step, flush=True)
             rng.seed(f"{args.seed}/{number}")
-            for action in [getattr(model, step), *checks]:
-                action()
+            getattr(model, step)()
+            if rng.random() < 0.3:
+                cluster.start()  # so that a node is asked as soon as it is back
+            for check in checks:
+                check()
+        cluster.heal()
+        cluster.command("audit", "--url", cluster.any().url)
     except AssertionError as fault:
-        sys.exit(f"FAULT seed {args.seed}, see {home}: {fault}")
+        asked = cluster.asked and cluster.asked.name
+        sys.exit(f"FAULT seed {args.seed}, see {home}, last asked {asked}: {fault}")
     finally:
-        node.stop(signal.SIGKILL)
+        cluster.stop()
     shutil.rmtree(home)
     print(f"PASS seed {args.seed}, {args.steps} steps, {dict(model.seen)}")
 

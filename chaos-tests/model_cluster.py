@@ -1,0 +1,144 @@
+"""The real nodes that `model.py` starts, disturbs and asks."""
+
+import http.client
+import json
+import random
+import signal
+import socket
+import subprocess
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+
+
+def wait_for(what, look, seconds=90):
+    deadline = time.monotonic() + seconds
+    while not (found := look()):
+        assert time.monotonic() < deadline, f"waited {seconds} s for {what}"
+        time.sleep(0.1)
+    return found
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+class Node:
+    def __init__(self, binary, home, name, settings):
+        self.binary, self.name, self.data, self.process = binary, name, home / name, None
+        self.settings = {
+            "http.addr": f"127.0.0.1:{free_port()}",
+            "node.name": name,
+            "node.data_dir": self.data,
+            **settings,
+        }
+        self.url = f"http://{self.settings['http.addr']}"
+
+    def options(self):
+        return [f"--set={key}={value}" for key, value in self.settings.items()]
+
+    def start(self):
+        with open(f"{self.data}.log", "a") as log:
+            self.process = subprocess.Popen(
+                [self.binary, "serve", *self.options()], stdout=log, stderr=log
+            )
+
+    def is_ready(self, query=""):
+        assert self.process.poll() is None, f"{self.name} has ended"
+        try:
+            return urllib.request.urlopen(f"{self.url}/ready{query}", timeout=5).status == 200
+        except OSError:
+            return False
+
+    def stop(self, how=signal.SIGKILL):
+        if process := self.process:
+            process.send_signal(how)
+            wait_for(f"{self.name} to stop", lambda: process.poll() is not None)
+            self.process = None
+
+
+class Cluster:
+    """One node or several. Each request goes to any of those that run."""
+
+    def __init__(self, binary, home, size, settings):
+        self.binary, self.home = binary, home
+        self.asked, self.has_retried = None, False  # of the last request
+        self.shards = settings["cluster.shards"]
+        self.nodes = [Node(binary, home, f"n{n + 1}", settings) for n in range(size)]
+        self.is_fleet, self.frozen = size > 1, None
+        peers = [f"127.0.0.1:{free_port()}" for _ in self.nodes if self.is_fleet]
+        for node, peer in zip(self.nodes, peers):
+            node.settings |= {
+                "peer.addr": peer,
+                "peer.cookie": home.name * 2,
+                "cluster.join": json.dumps(peers),
+                "node.shutdown_grace": "0s",
+            }
+
+    def any(self):
+        # Not by the seed, since the number of requests depends on timing.
+        return random.choice([node for node in self.nodes if node.process and node != self.frozen])
+
+    def start(self):
+        """Starts or wakes the nodes that do not run."""
+        for node in self.nodes:
+            if not node.process:
+                node.start()
+            elif node == self.frozen:
+                node.process.send_signal(signal.SIGCONT)
+        self.frozen = None
+        wait_for("the nodes to start", lambda: all(node.is_ready() for node in self.nodes))
+
+    def heal(self):
+        self.start()
+        if self.is_fleet:
+            wait_for("all copies", lambda: self.call("cluster")["may_lose"])
+            wait_for(
+                "copies to catch up", lambda: all(n.is_ready("?copies=all") for n in self.nodes)
+            )
+
+    def stop(self):
+        for node in self.nodes:
+            node.stop()
+
+    def command(self, *words):
+        done = subprocess.run([self.binary, *words], capture_output=True, text=True, timeout=120)
+        assert done.returncode == 0, f"{words[0]} failed: {done.stdout}{done.stderr}"
+
+    def call(self, path, body=None, method=None, headers=(), may_refuse=False):
+        """Returns the answer, or None after a refusal that is allowed. Retries 429 and 503."""
+        for attempt in range(60):
+            self.asked, self.has_retried = self.any(), attempt > 0
+            request = urllib.request.Request(
+                f"{self.asked.url}/v1/{path}",
+                body and json.dumps(body).encode(),
+                {"content-type": "application/json", **dict(headers)},
+                method=method,
+            )
+            try:
+                return json.load(urllib.request.urlopen(request, timeout=90))
+            except urllib.error.HTTPError as error:
+                print("  refused:", problem := f"{error.code} {path} {error.read().decode()}")
+            except (OSError, http.client.HTTPException) as error:
+                problem = f"{path} {error!r}"
+                time.sleep(1)
+                assert not self.asked.process, problem  # only a killed node may hang up
+                continue
+            if problem.startswith("422") and (may_refuse or "unknown_dimension" in problem):
+                return None
+            assert problem.startswith(("429", "503")), problem
+            time.sleep(1)
+        raise AssertionError(problem)
+
+    def pages(self, path, query):
+        rows, cursor = [], {}
+        while page := self.call(
+            f"{path}?{urllib.parse.urlencode({**query, **cursor}, doseq=True)}"
+        ):
+            rows += page["data"]
+            if not page["cursor"]:
+                return rows, page["receipt"]
+            cursor = {"cursor": page["cursor"]}
+        return [], None
