@@ -231,7 +231,13 @@ impl LocalShards {
         node: u64,
         stop: &StopReason,
     ) -> Result<OpenReplica, String> {
-        let LocalOptions { clock, blocking, .. } = self.options();
+        let LocalOptions { clock, blocking, disk, .. } = self.options();
+        // Opening the state would take the shard for a new one, and its files for leftovers.
+        let (manifest, log) = (files.manifest_path(), self.inner.log.state(id.0));
+        if log.is_ok_and(|log| log.purged.is_some()) && !disk.exists(&manifest) {
+            let manifest = manifest.display();
+            return Err(format!("damaged: {manifest} is missing, and the log begins after it"));
+        }
         let (durable, durable_index) = DurableIndex::new(None);
         let open = OpenState {
             files,

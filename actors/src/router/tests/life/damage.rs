@@ -49,6 +49,34 @@ async fn damaged_shard_stops_with_file_and_offset_and_the_others_continue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_keeps_its_files_while_its_manifest_is_missing() {
+    let dir = tempfile::tempdir().expect("directory");
+    let router = ShardRouter::start(real(dir.path())).await.expect("start");
+    assert!(router.append(each_shard(0..10), TIMEOUT).await.iter().all(Result::is_ok));
+    let purged = async {
+        while router.local().log().state(2).expect("a log").purged.is_none() {
+            router.local().running()[2].parts.replica.trigger_snapshot();
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, purged).await.expect("only the snapshot has the events");
+    router.shutdown().await;
+    let (manifest, aside) = (dir.path().join("shards/2/snapshot"), dir.path().join("aside"));
+    std::fs::rename(&manifest, &aside).expect("moves");
+
+    let router = ShardRouter::start(real(dir.path())).await.expect("the others start");
+    let stopped = router.status()[2].stopped.clone().unwrap_or_default();
+    assert!(stopped.contains("shards/2/snapshot is missing"), "{stopped}");
+    router.shutdown().await;
+
+    std::fs::rename(&aside, &manifest).expect("moves");
+    let router = ShardRouter::start(real(dir.path())).await.expect("start");
+    let again = router.append(each_shard(0..10), TIMEOUT).await;
+    assert!(again[2].as_ref().is_ok_and(|outcome| outcome.duplicates == 10), "{again:?}");
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_entries_of_a_stopped_shard_do_not_block_the_others() {
     const LOG_BYTES_MAX: u64 = 2 << 20;
     let dir = tempfile::tempdir().expect("directory");
