@@ -66,10 +66,16 @@ impl EarlierDefinitions {
     /// Rebuilds them as far as the audit log reaches, which is all that older builds have kept.
     fn from_audit(log: &AuditLog) -> Self {
         let mut all = Self::default();
+        // The definitions that the entries have shown, for those whose `before` was too long.
+        let mut seen = BTreeMap::<Tenant, Vec<MetricDefinition>>::new();
         for change in log.entries.iter().filter_map(|entry| Change::parse(&entry.text)) {
-            if let [Ok(before), Ok(after)] = [&change.before, &change.after].map(Vec::deserialize) {
-                all.note(&change, &before, &after);
-            }
+            let seen = seen.entry(change.tenant.clone()).or_default();
+            let after = Vec::deserialize(&change.after).unwrap_or_default();
+            let replaced = seen.extract_if(.., |old| has_name(&after, old)).collect();
+            let before = Vec::deserialize(&change.before).unwrap_or(replaced);
+            all.note(&change, &before, &after);
+            seen.retain(|old| !has_name(&before, old));
+            seen.extend(after);
         }
         all
     }
@@ -79,7 +85,7 @@ impl EarlierDefinitions {
         for old in before.iter().filter(|old| !after.iter().any(|new| new.counts_like(old))) {
             metrics.entry(old.name.clone()).or_default().note_end(old, change.at_ms);
         }
-        for new in after.iter().filter(|new| before.iter().all(|old| old.name != new.name)) {
+        for new in after.iter().filter(|new| !has_name(before, new)) {
             metrics.entry(new.name.clone()).and_modify(|past| past.note_return(change.at_ms));
         }
     }
@@ -109,6 +115,10 @@ impl EarlierDefinitions {
             bytes -= size(&oldest);
         }
     }
+}
+
+fn has_name(all: &[MetricDefinition], one: &MetricDefinition) -> bool {
+    all.iter().any(|other| other.name == one.name)
 }
 
 /// An audit entry about definitions. The command itself has no time.

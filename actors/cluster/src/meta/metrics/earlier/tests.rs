@@ -69,6 +69,9 @@ fn an_upgrade_takes_over_what_the_audit_log_has() {
     let mut state = cluster();
     state.members.insert(1, member(FORMAT_EARLIER - 1));
     define(&mut state, 1, &[metric("m", "a")]);
+    // The audit log has only the size of so many.
+    let others = (0..100).map(|nth| metric(&format!("other_{nth}"), "e"));
+    define(&mut state, 1, &Vec::from_iter(others.chain([metric("m", "a")])));
     define(&mut state, 2, &[metric("m", "b")]);
     assert_eq!((&state.earlier, counted_until(&state, "m", "a")), (&None, Some(2)));
     state.members.insert(1, member(FORMAT_EARLIER));
