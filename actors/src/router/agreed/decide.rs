@@ -10,12 +10,17 @@ use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
 
 use crate::router::ShardRouter;
 
 /// Maximum time to wait for a decision.
 const DECIDE_TIME_MAX: Duration = Duration::from_secs(5);
+/// Time after which catching up is begun once more.
+const FIRST_TRY_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long clients should wait if the metadata group has no majority.
+const RETRY_AFTER_MS: u64 = 1_000;
 
 impl ShardRouter {
     /// Replaces a tenant's metric definitions. From then on, batches that were encoded with older
@@ -90,6 +95,25 @@ impl ShardRouter {
             at_ms: self.clock().wall_ms(),
         };
         self.decide(MetaCommand::Document(nothing)).await
+    }
+
+    /// Catches up before a client's change is planned. A node that was paused or cut off would
+    /// otherwise go by metrics, keys and deletions as they were then.
+    ///
+    /// # Errors
+    /// 503 if the metadata group has no majority.
+    pub async fn prepare_change(&self) -> Result<(), Problem> {
+        if self.cluster().is_none() || !self.inner.meta.state().all_read(FORMAT_DOCUMENTS) {
+            return Ok(());
+        }
+        // If this node led before its pause, its first proposal is never answered.
+        if tokio::time::timeout(FIRST_TRY_TIME_MAX, Box::pin(self.catch_up())).await == Ok(Ok(())) {
+            return Ok(());
+        }
+        Box::pin(self.catch_up()).await.map_err(|why| {
+            let detail = format!("this change needs a majority of the nodes: {why}");
+            Problem::new(ErrorCode::ShardUnavailable, detail).retry_after_ms(RETRY_AFTER_MS)
+        })
     }
 
     /// Waits briefly until this node knows all definitions by which its replica of a shard has

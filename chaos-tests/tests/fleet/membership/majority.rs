@@ -2,6 +2,7 @@
 //! back, the cluster recovers by itself.
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
 use tallymesh_chaos_tests::fleet::node::http::{Body, HttpOutcome, Sent};
 
@@ -37,6 +38,20 @@ async fn a_minority_acks_nothing_and_says_so_and_the_majority_goes_on_when_it_is
             "a flagged answer or an error is what a minority answers to reads that allow it: \
              {other:?}"
         ),
+    }
+    let post =
+        async |path, body| test.fleet.http.post(&test.fleet.nodes[0], path, &body, PATIENCE).await;
+    let outcomes = tokio::join!(
+        post("/v1/definitions", json!({"name": "m", "event": ["e"]})),
+        post("/v1/events/forget", json!({"users": ["ada"]})),
+        post("/v1/events/delete", json!({"import": "oops"})),
+        post("/v1/replays", json!({"metric": "defined_meanwhile"})),
+    );
+    for outcome in <[_; 4]>::from(outcomes) {
+        ensure!(
+            matches!(&outcome, HttpOutcome::Problem(503, why) if why.contains("needs a majority")),
+            "a minority plans no change by its own metadata: {outcome:?}"
+        );
     }
     ensure!(test.fleet.http.ready(&test.fleet.nodes[0]).await.is_err(), "a minority is not ready");
     test.fleet.nodes[2].start().await?;

@@ -182,6 +182,7 @@ async fn describe(
     body: Body,
 ) -> Result<Json<Words>, HttpProblem> {
     let words: Words = json_body(body).await?;
+    app.router.prepare_change().await?;
     if name.is_empty() || name.len() > EVENT_NAME_BYTES_MAX || name.chars().any(char::is_control) {
         let detail = format!(
             "a metric's name has 1 to {EVENT_NAME_BYTES_MAX} bytes without control characters"

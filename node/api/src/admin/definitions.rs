@@ -97,6 +97,7 @@ async fn replace(
     };
     let wanted: Definitions = json_body(body).await?;
     if !is_dry {
+        app.router.prepare_change().await?;
         return change(&app, &caller, wanted).await;
     }
     DefinitionSet::compile(wanted.version, wanted.definitions.clone())
@@ -125,6 +126,7 @@ async fn add(
     body: Body,
 ) -> Result<Json<Definitions>, HttpProblem> {
     let new: MetricDefinition = json_body(body).await?;
+    app.router.prepare_change().await?;
     let mut wanted = current(&app, &caller);
     match wanted.definitions.iter_mut().find(|definition| definition.name == new.name) {
         Some(definition) => *definition = new,
@@ -149,6 +151,7 @@ async fn remove(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Definitions>, HttpProblem> {
+    app.router.prepare_change().await?;
     let mut wanted = current(&app, &caller);
     let before = wanted.definitions.len();
     wanted.definitions.retain(|definition| definition.name != name);

@@ -376,6 +376,9 @@ async fn delete(
     body: Body,
 ) -> Result<Json<Deletion>, HttpProblem> {
     let asked: DeletionRequest = json_body(body).await?;
+    if !asked.dry_run {
+        app.router.prepare_change().await?;
+    }
     let (which, name) = which(&app, &caller, &asked)?;
     if !app.router.agreed().settings().keeps_raw() {
         return Err(bad(

@@ -237,6 +237,7 @@ async fn create(
         rate,
         public_key,
     } = json_body(body).await?;
+    app.router.prepare_change().await?;
     let narrowing = Narrowing { events, metrics, queries, filter, origins, rate };
     let tenant = tenant.map_or_else(|| caller.tenant.clone(), |name| Tenant::new(&name));
     if tenant != caller.tenant {
@@ -424,6 +425,7 @@ async fn revoke(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Shown>, HttpProblem> {
+    app.router.prepare_change().await?;
     let record = find(&app, &caller, &id)?;
     let agreed = app.router.agreed();
     let is_last_way_in = !agreed.state().has_admin_key(Some(&id))
@@ -472,6 +474,7 @@ async fn rotate(
     body: Body,
 ) -> Result<Json<KeyMade>, HttpProblem> {
     let RotateRequest { overlap } = json_body(body).await?;
+    app.router.prepare_change().await?;
     let old = find(&app, &caller, &id)?;
     let created_ms = app.now_ms();
     let ends_ms = after(created_ms, "overlap", &overlap.unwrap_or_else(|| OVERLAP.to_string()))?;

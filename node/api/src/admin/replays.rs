@@ -219,6 +219,9 @@ async fn begin(
     body: Body,
 ) -> Result<Json<Replay>, HttpProblem> {
     let ReplayRequest { metric, from, to, dry_run } = json_body(body).await?;
+    if !dry_run {
+        app.router.prepare_change().await?;
+    }
     let definitions = app.router.definitions_of(&caller.tenant);
     let Some(definition) = definitions
         .iter()
@@ -255,6 +258,7 @@ async fn remove(
     caller: Caller,
     Path(metric): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     let removed = order::remove(&app.router, &caller.author(), &caller.tenant, &metric)
         .await
         .map_err(|why| bad("metric", why))?;
@@ -292,6 +296,7 @@ async fn keep(
     caller: Caller,
     uri: Uri,
 ) -> Result<Json<KeptMetric>, HttpProblem> {
+    app.router.prepare_change().await?;
     let mut pairs = query_pairs(&uri)?;
     let name = pairs.extract_if(.., |(name, _)| name == "as").last().map(|(_, name)| name);
     let query = MetricQuery::parse(&QueryParams::from_pairs(pairs)?)?;

@@ -205,6 +205,9 @@ async fn register(
         }
     };
     let wanted: Schema = json_body(body).await?;
+    if !dry_run {
+        app.router.prepare_change().await?;
+    }
     let refused = |why: String| Problem::new(ErrorCode::BadParameter, why);
     let before = known(&app, &caller, &wanted.event);
     let (schema, all) = registered(&before, wanted).map_err(refused)?;
@@ -237,6 +240,7 @@ async fn remove(
     caller: Caller,
     Path(event): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     let before = known(&app, &caller, &event);
     if before.is_empty() {
         return Err(Problem::new(

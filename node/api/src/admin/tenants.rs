@@ -129,6 +129,7 @@ async fn create(
     body: Body,
 ) -> Result<Json<Shown>, HttpProblem> {
     let TenantRequest { name } = json_body(body).await?;
+    app.router.prepare_change().await?;
     let is_good = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
     if name.is_empty()
         || name.len() > NAME_BYTES_MAX
@@ -185,6 +186,7 @@ async fn limit(
     body: Body,
 ) -> Result<Json<Shown>, HttpProblem> {
     let Limits { events_per_s, queries_max } = json_body(body).await?;
+    app.router.prepare_change().await?;
     let tenant = Tenant::new(&name);
     known(&app, &tenant)?;
     if events_per_s == Some(0) || queries_max == Some(0) {

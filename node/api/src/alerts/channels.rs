@@ -122,6 +122,7 @@ async fn put(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     check_name(&name)?;
     let wanted: Channel = json_body(body).await?;
     let before = find(&app, &caller, CHANNELS, &name).and_then(|document| read(&document));
@@ -148,6 +149,7 @@ async fn remove(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     find(&app, &caller, CHANNELS, &name)
         .ok_or_else(|| no_such(&app, &caller, (CHANNELS, "channel"), &name))?;
     change(&app, &caller, (CHANNELS, &name), None, None).await?;

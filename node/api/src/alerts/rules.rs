@@ -107,6 +107,7 @@ async fn put(
     uri: Uri,
     body: Body,
 ) -> Result<Json<Saved>, HttpProblem> {
+    app.router.prepare_change().await?;
     check_name(&name)?;
     let seen = seen_version(&uri)?;
     let wanted: Rule = json_body(body).await?;
@@ -175,6 +176,7 @@ async fn remove(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     find(&app, &caller, RULES, &name)
         .ok_or_else(|| no_such(&app, &caller, (RULES, "alert"), &name))?;
     change(&app, &caller, (RULES, &name), None, None).await?;

@@ -132,6 +132,7 @@ async fn silence(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     check(&app, &caller, &name)?;
     let Request { lasts, labels, weekly, why } = json_body(body).await?;
     if let Some(weekly) = &weekly {
@@ -182,6 +183,7 @@ async fn lift(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
+    app.router.prepare_change().await?;
     lift_all(&app, &caller, &name).await?;
     Ok(Json(all(&app, &caller)))
 }

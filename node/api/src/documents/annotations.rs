@@ -213,6 +213,7 @@ async fn add(
     caller: Caller,
     body: Body,
 ) -> Result<Json<Annotation>, HttpProblem> {
+    app.router.prepare_change().await?;
     may_write(&caller)?;
     let request: AnnotationRequest = json_body(body).await?;
     let (id, kept) = request.checked(app.now_ms())?;
@@ -257,6 +258,7 @@ async fn remove(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Annotation>, HttpProblem> {
+    app.router.prepare_change().await?;
     may_write(&caller)?;
     let known = all(&app, &caller).into_iter().find(|(_, shown)| shown.id == id);
     let (document, (_, shown)) =

@@ -216,6 +216,9 @@ async fn put(
     let pairs = query_pairs(&uri)?;
     check_names(&pairs, ["dry_run"])?;
     let is_dry = once(&pairs, "dry_run")? == Some("true");
+    if !is_dry {
+        app.router.prepare_change().await?;
+    }
     let dashboard: Dashboard = json_body(body).await?;
     dashboard.check()?;
     let text: Arc<str> = serde_json::to_string(&dashboard)
@@ -254,6 +257,7 @@ async fn remove(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Answered, HttpProblem> {
+    app.router.prepare_change().await?;
     let document = existing(&app, &caller, &name)?;
     change(&app, &caller, (DASHBOARDS, &name), document.newest.version, None).await?;
     Ok(held(&app, &name, &document.newest)?)
@@ -311,6 +315,7 @@ async fn restore(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Answered, HttpProblem> {
+    app.router.prepare_change().await?;
     may_write(&caller)?;
     let RestoreRequest { version } = json_body(body).await?;
     let document = existing(&app, &caller, &name)?;

@@ -112,6 +112,7 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
         return Err(bad("users", format!("an id has 1 to {IDENTITY_BYTES_MAX} bytes"))
             .limit(IDENTITY_BYTES_MAX as u64));
     }
+    app.router.prepare_change().await?;
     all_can(app)?;
     let gone = || Problem::new(ErrorCode::Forbidden, "this tenant no longer exists");
     let identities = app.router.agreed().identities(&caller.tenant).ok_or_else(gone)?;

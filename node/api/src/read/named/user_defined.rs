@@ -393,6 +393,7 @@ pub(super) async fn put_named(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Listed>, HttpProblem> {
+    app.router.prepare_change().await?;
     may_write(&caller)?;
     let bad = |field: &str, detail: String| {
         HttpProblem::from(Problem::new(ErrorCode::BadParameter, detail).field(field))
@@ -444,6 +445,7 @@ pub(super) async fn remove_named(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Listed>, HttpProblem> {
+    app.router.prepare_change().await?;
     let found = existing(&app, &caller, &name).await?;
     let Origin::Document(document) = &found.origin else {
         let detail = format!("`{name}` is a file on this node: delete the file instead");
