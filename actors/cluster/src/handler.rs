@@ -240,6 +240,10 @@ impl Cluster {
                 self.note_transfer(shard, TRANSFER_TIMEOUT);
                 messages::to_bytes(RaftReplica::release_lease_in(&raft, term, target).await)
             }
+            // Two nodes that recovered at once would each continue the same groups.
+            Ask::LastLogs if self.inner.recovering.available_permits() == 0 => {
+                Err(failed("a recovery is running there; run one at a time"))
+            }
             Ask::LastLogs => messages::to_bytes(self.last_logs()),
             Ask::Status => messages::to_bytes(self.report().await),
             Ask::Checksums => messages::to_bytes(self.checksums()),

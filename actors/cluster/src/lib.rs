@@ -40,7 +40,7 @@ use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::{LocalShards, ReplicaContext};
 use tallymesh_storage::clock::Clock;
 use tallymesh_supervision::Supervisor;
-use tokio::sync::watch as channel;
+use tokio::sync::{Semaphore, watch as channel};
 use tokio::time::Instant;
 
 pub use admin::recovery::{Fate, Recovery, ShardLoss};
@@ -112,6 +112,8 @@ struct Inner {
     unequal: RwLock<BTreeMap<ShardId, Difference>>,
     leaving: AtomicBool,
     removal: readiness::removal::Removal,
+    /// Its only permit is taken while this node carries out a recovery.
+    recovering: Semaphore,
     /// True while the disk hangs: leaders here send no heartbeats, so that others take over.
     heartbeats_paused: AtomicBool,
     /// When replicas were first opened, and whether this node has been ready at any time since.
@@ -191,6 +193,11 @@ impl Cluster {
             .into_iter()
             .map(|(shard, member)| (shard, member.raft.clone()))
             .collect()
+    }
+
+    /// The voters of a group, as far as an open replica here knows.
+    fn voters_of(&self, group: ShardId) -> BTreeSet<u64> {
+        self.raft_of(group).map(|raft| RaftReplica::group_of(&raft).voters).unwrap_or_default()
     }
 
     /// This node's replica of a shard, or of the metadata group.

@@ -163,11 +163,17 @@ fn yes() -> bool {
 
 /// Last entry of a group's log on one node. Among several nodes, the log with the greatest last
 /// entry contains every committed entry that they know of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastLog {
     pub group: u16,
     pub term: u64,
     pub index: u64,
+    /// The voters as of that entry. Empty for a closed replica, and from older builds.
+    #[serde(default)]
+    pub voters: BTreeSet<u64>,
+    /// Why the replica has stopped for good. Its log is of no use then, however long it is.
+    #[serde(default)]
+    pub stopped: Option<String>,
 }
 
 /// What a node regularly tells the others.

@@ -16,7 +16,7 @@ use tallymesh_replica::replicator::Replicator;
 
 use super::detector::has_majority;
 use super::detector::leaders::HEARTBEAT_VALID_FOR;
-use super::messages::{LastLog, NodeStatus};
+use super::messages::NodeStatus;
 use super::meta::group::META;
 use super::meta::{MemberState, MetaState};
 use super::{Cluster, REQUEST_TIMEOUT, Route};
@@ -50,6 +50,16 @@ impl Cluster {
     /// reported newer settings than those of `state`.
     pub fn has_current_settings(&self, state: &MetaState) -> bool {
         self.has_cluster_time() && !self.inner.leaders.has_newer_settings(state, self.now())
+    }
+
+    /// Like [`Self::has_current_settings`], but silence is not enough: most voters of the metadata
+    /// group have to have answered lately. That is not so just after this node was paused.
+    pub fn has_confirmed_settings(&self, state: &MetaState) -> bool {
+        let (leaders, now, voters) = (&self.inner.leaders, self.now(), self.voters_of(META));
+        let mut heard = leaders.heard_lately(now);
+        heard.insert(self.me());
+        2 * voters.intersection(&heard).count() > voters.len()
+            && !leaders.has_newer_settings(state, now)
     }
 
     /// Records that another member reported this node as removed.
@@ -190,15 +200,6 @@ impl Cluster {
                 .map(|(shard, difference)| (shard.0, difference.odd))
                 .collect(),
         }
-    }
-
-    /// Last log entries of all groups that have a log here.
-    pub(crate) fn last_logs(&self) -> Vec<LastLog> {
-        let last = |group: ShardId| {
-            let last = self.local().last_of(group)?;
-            Some(LastLog { group: group.0, term: last.leader_id.term, index: last.index })
-        };
-        (0..self.local().count()).map(ShardId).chain([META]).filter_map(last).collect()
     }
 
     /// Whether this node is responsible for a task, by rendezvous hashing over live members: if one

@@ -303,6 +303,7 @@ pub async fn start(
         unequal: Default::default(),
         leaving: AtomicBool::new(false),
         removal: Removal::open(disk, &dir),
+        recovering: tokio::sync::Semaphore::new(1),
         heartbeats_paused: AtomicBool::new(false),
         replicas_opened_at: OnceLock::new(),
         was_ready: AtomicBool::new(false),
@@ -357,7 +358,7 @@ async fn join(
     };
     let meta = MetaGroup::open(inner.me, storage, inner.meta_networks.clone())
         .await
-        .map_err(|detail| StartError::Shard { shard: META, detail })?;
+        .map_err(StartError::Metadata)?;
     cluster.serve_meta(&meta);
     let initial_members: Vec<NodeDescriptor> = match &membership {
         Membership::Initial(accepted) => accepted.cluster.members.clone(),
@@ -367,9 +368,7 @@ async fn join(
     let peer = |member: NodeDescriptor| (member.node.member(), Peer { address: member.address });
     let members: BTreeMap<u64, Peer> = initial_members.into_iter().map(peer).collect();
     if !members.is_empty() {
-        meta.initialize(members)
-            .await
-            .map_err(|detail| StartError::Shard { shard: META, detail })?;
+        meta.initialize(members).await.map_err(StartError::Metadata)?;
     }
     let mut state = meta.watch();
     let _ = inner.meta.set(meta);
@@ -385,7 +384,7 @@ async fn join(
             Ok(Ok(_)) => break,
             Ok(Err(_)) => return Err(invalid("the metadata group stopped")),
             Err(_) => match cluster.meta().and_then(MetaGroup::stopped) {
-                Some(detail) => return Err(StartError::Shard { shard: META, detail }),
+                Some(detail) => return Err(StartError::Metadata(detail)),
                 None => log_waiting(cluster),
             },
         }

@@ -137,6 +137,23 @@ impl ShardFiles {
         Ok(bytes)
     }
 
+    /// Moves all files of a shard to another directory. The manifest goes last, because a shard that
+    /// is opened without one deletes the others.
+    ///
+    /// # Errors
+    /// I/O errors. Another attempt moves the rest.
+    pub fn move_all(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StorageError> {
+        disk.create_dir_all(to).map_err(|e| StorageError::io("create", to, e))?;
+        let mut names = disk.list(from).map_err(|e| StorageError::io("list", from, e))?;
+        names.sort_by_key(|name| name == MANIFEST);
+        for name in names {
+            let path = from.join(&name);
+            disk.rename(&path, &to.join(name)).map_err(|e| StorageError::io("move", &path, e))?;
+        }
+        let sync = |dir| disk.sync_dir(dir).map_err(|e| StorageError::io("sync", dir, e));
+        sync(to).and_then(|()| sync(from))
+    }
+
     pub fn dir(&self) -> &Path {
         &self.dir
     }

@@ -5,24 +5,30 @@
 //! numbers, the operator has to name the lost nodes, and a node refuses if another live node has
 //! more data.
 
+mod survivors;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::try_join_all;
 use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
-use tallymesh_replica::raft::RaftReplica;
 
 use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
-use crate::messages::{Ask, LastLog};
+use crate::REQUEST_TIMEOUT;
+use crate::messages::{self, Ask, LastLog};
 use crate::meta::MetaCommand;
 use crate::meta::audit::{Author, with_audit_entry};
 use crate::meta::group::META;
 use crate::meta::losses::{Loss, Losses};
+use survivors::Survivors;
 
 /// How long a recovery waits for replicas that are being opened or closed. It must not be left
 /// pending, because the operator may bring the lost nodes back instead.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long, and how often, a replica that had stopped is watched after it was opened again.
+const LAST_CHANCE_TIME_MAX: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,9 +36,10 @@ pub enum Fate {
     /// The shard continues with this node's copy.
     Here,
     /// These members have a copy, or a more complete one than this node, so the shard must be
-    /// recovered there.
+    /// recovered there. If there is no copy and this node's log of the shard is damaged, they are
+    /// those that can start it empty, and may be none.
     There(Vec<u64>),
-    /// No copy is left.
+    /// No copy is left that works.
     Lost,
 }
 
@@ -47,6 +54,8 @@ pub struct ShardLoss {
     pub missing: Option<u64>,
     /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy.
     pub as_of_ms: Option<i64>,
+    /// The surviving members whose copy has stopped, and why.
+    pub stopped: BTreeMap<u64, String>,
 }
 
 /// The recovery plan: what is lost, and which groups continue.
@@ -63,6 +72,29 @@ pub struct Recovery {
 impl Recovery {
     fn with(&self, fate: &Fate) -> Vec<u16> {
         self.shards.iter().filter(|shard| shard.fate == *fate).map(|shard| shard.shard).collect()
+    }
+
+    /// Why the operator has to give up something besides the lost nodes, if so.
+    fn sacrifice(&self) -> Option<String> {
+        // Also for shards that continue elsewhere, since the first run removes the lost nodes.
+        let stopped = self.shards.iter().filter(|shard| !shard.stopped.is_empty());
+        let stopped = Vec::from_iter(stopped.map(|of| of.shard));
+        if !stopped.is_empty() {
+            return Some(format!(
+                "a replica of {} has stopped; mend that and restart its node, or pass \
+                 --give-up to continue without it",
+                named_shards(&stopped)
+            ));
+        }
+        // Such shards cannot wait for their nodes, since the recovery removes those for good.
+        let abandoned = self.with(&Fate::Lost);
+        (!abandoned.is_empty()).then(|| {
+            format!(
+                "no replica of {} is left; bring back a node that has one, or pass --give-up to \
+                 continue without its events",
+                named_shards(&abandoned)
+            )
+        })
     }
 
     /// The [`Loss::shards`] of this recovery. Events may arrive `lateness_ms` after their time.
@@ -87,87 +119,30 @@ impl Cluster {
         if let Some(notice) = self.removed() {
             return Err(AdminError(notice.to_owned()));
         }
-        let (state, connected, me) = (self.state(), self.connected(), self.me());
-        let mut lost: Vec<u64> = state
-            .present()
-            .map(|(member, _)| member)
-            .filter(|member| !connected.contains(member))
-            .collect();
+        let (state, connected) = (self.state(), self.connected());
+        let (up, mut lost): (Vec<u64>, Vec<u64>) =
+            state.present().map(|(member, _)| member).partition(|one| connected.contains(one));
         lost.sort_by_key(|member| self.name_of(*member));
         let view = self.cluster_view().await;
-        let others: Vec<u64> = state
-            .present()
-            .map(|(member, _)| member)
-            .filter(|member| *member != me && connected.contains(member))
-            .collect();
-        let asked = others.iter().map(|member| async move {
-            Some((*member, self.ask_for::<Vec<LastLog>>(*member, Ask::LastLogs).await?))
-        });
-        let theirs: BTreeMap<u64, Vec<LastLog>> =
-            join_all(asked).await.into_iter().flatten().collect();
-        let mine = self.last_logs();
-        if let Some(silent) = others.iter().find(|member| !theirs.contains_key(member)) {
-            return Err(AdminError(format!(
-                "node {} is up but does not report what data it has: try again, or stop it",
-                self.name_of(*silent)
-            )));
-        }
-        let of = |logs: &[LastLog], group: ShardId| {
-            logs.iter().find(|log| log.group == group.0).copied()
-        };
-        // Finds the members whose log is longer than this node's. If the logs are equal, any of the
-        // nodes can do the recovery.
-        let ahead = |group: ShardId| -> Vec<u64> {
-            theirs
-                .iter()
-                .filter(|(_, logs)| of(logs, group) > of(&mine, group))
-                .map(|(member, _)| *member)
-                .collect()
-        };
-        let has_majority =
-            |voters: &BTreeSet<u64>| 2 * voters.intersection(&connected).count() > voters.len();
-        let metadata = self
-            .meta()
-            .is_none_or(|meta| !has_majority(&RaftReplica::group_of(&meta.raft()).voters));
-        if metadata && let Some(better) = ahead(META).first() {
+        let survivors = self.survivors(&up).await?;
+        let metadata = !survivors.are_majority(META, &self.voters_of(META));
+        if metadata && let Some(better) = survivors.ahead_of(self.me(), META).first() {
             let better = self.name_of(*better);
+            let advice = match survivors.have_majority(META) {
+                Some(true) => "try again in a moment".to_owned(),
+                _ => format!("run the recovery on {better}"),
+            };
             return Err(AdminError(format!(
-                "node {better} has newer cluster metadata than this one: run the recovery on \
-                 {better}"
+                "node {better} has newer cluster metadata than this one: {advice}"
             )));
         }
-        // The local replica may believe that it still leads.
-        let is_stuck = |shard: &&ClusterShard| match self.replica(ShardId(shard.shard)) {
-            Some(replica) => !has_majority(&replica.group().voters),
-            None => shard.leader.is_none(),
+        // A leader says little, because it goes on believing that it leads without a majority.
+        let is_stuck = |shard: &&ClusterShard| {
+            !survivors.have_majority(ShardId(shard.shard)).unwrap_or(shard.leader.is_some())
         };
-        let now_ms = self.inner.clock.wall_ms();
-        let shards = view.shards.iter().filter(is_stuck).map(|shard| {
-            let id = ShardId(shard.shard);
-            let (better, here) = (ahead(id), self.local().copy_here(id));
-            let fate = match (&here, better.is_empty()) {
-                (_, false) => Fate::There(better),
-                (Some(_), true) => Fate::Here,
-                (None, true) => Fate::Lost,
-            };
-            let events = here.map_or(0, |(events, _)| events);
-            // If this node led the shard, it lacks nothing, unless the others chose another leader
-            // while it was cut off or down.
-            let led =
-                self.replica(id).is_some_and(|replica| replica.leadership().leader == Some(me));
-            let heard = self.inner.leaders.last_of(shard.shard);
-            let theirs = heard.as_ref().and_then(|heard| heard.lead.events);
-            let missing = theirs.map(|theirs| theirs.saturating_sub(events)).or(led.then_some(0));
-            // The copy is complete up to the last heartbeat in which the leader reported the same
-            // number of events, or else up to the last timestamp in this node's log.
-            let heard_ms = heard
-                .filter(|_| !led && missing == Some(0))
-                .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
-            let as_of_ms =
-                here.map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
-            ShardLoss { shard: shard.shard, fate, events, missing, as_of_ms }
-        });
-        let recovery = Recovery { lost, metadata, shards: shards.collect() };
+        let stuck = view.shards.iter().filter(is_stuck);
+        let shards = stuck.map(|shard| self.loss_of(ShardId(shard.shard), &survivors)).collect();
+        let recovery = Recovery { lost, metadata, shards };
         if !metadata && recovery.shards.is_empty() {
             let why = "there is nothing to recover: every shard has a majority of its copies. \
                        Remove a node that is lost for good with `tallymesh cluster remove NODE`";
@@ -176,8 +151,76 @@ impl Cluster {
         Ok(recovery)
     }
 
+    /// Asks these members for their logs.
+    async fn survivors(&self, members: &[u64]) -> Result<Survivors, AdminError> {
+        let asked = members.iter().map(|&member| async move {
+            if member == self.me() {
+                return Ok((member, self.last_logs()));
+            }
+            let answer = self.ask(member, Ask::LastLogs, REQUEST_TIMEOUT).await;
+            let logs = answer.and_then(|bytes| messages::from_bytes(&bytes).map_err(|e| e.detail));
+            logs.map(|logs| (member, logs)).map_err(|why| {
+                AdminError(format!(
+                    "node {} is up but does not report what data it has ({why}): try again, and \
+                     stop it if it hangs",
+                    self.name_of(member)
+                ))
+            })
+        });
+        Ok(Survivors(try_join_all(asked).await?.into_iter().collect()))
+    }
+
+    /// Last log entries of all groups that have a log or a stopped replica here.
+    pub(crate) fn last_logs(&self) -> Vec<LastLog> {
+        let last = |group: ShardId| {
+            let (stopped, voters) = (self.local().why_stopped(group), self.voters_of(group));
+            let (term, index) = match stopped {
+                // So that older builds prefer any other replica, too.
+                Some(_) => (0, 0),
+                None => {
+                    self.local().last_of(group).map(|last| (last.leader_id.term, last.index))?
+                }
+            };
+            Some(LastLog { group: group.0, term, index, voters, stopped })
+        };
+        (0..self.local().count()).map(ShardId).chain([META]).filter_map(last).collect()
+    }
+
+    /// Decides what happens to a shard without a majority, and what this node's copy lacks.
+    fn loss_of(&self, id: ShardId, survivors: &Survivors) -> ShardLoss {
+        let (me, now_ms) = (self.me(), self.inner.clock.wall_ms());
+        let (better, mut stopped) = (survivors.ahead_of(me, id), survivors.stopped(id));
+        let here = self.local().copy_here(id).filter(|_| !stopped.contains_key(&me));
+        let fate = match here {
+            _ if !better.is_empty() => Fate::There(better),
+            Some(_) => Fate::Here,
+            None if self.local().log().state(id.0).is_ok() => Fate::Lost,
+            None => {
+                let why = stopped.entry(me).or_insert_with(|| "its log is damaged".to_owned());
+                why.push_str("; no other replica is left, so another node can only start it empty");
+                Fate::There(survivors.sound(id).into_iter().filter(|one| *one != me).collect())
+            }
+        };
+        let events = here.map_or(0, |(events, _)| events);
+        // If this node led the shard, it lacks nothing, unless the others chose another leader
+        // while it was cut off or down.
+        let led = self.replica(id).is_some_and(|replica| replica.leadership().leader == Some(me));
+        let heard = self.inner.leaders.last_of(id.0);
+        let theirs = heard.as_ref().and_then(|heard| heard.lead.events);
+        let missing = theirs.map(|theirs| theirs.saturating_sub(events)).or(led.then_some(0));
+        // The copy is complete up to the last heartbeat in which the leader reported the same
+        // number of events, or else up to the last timestamp in this node's log.
+        let heard_ms = heard
+            .filter(|_| !led && missing == Some(0))
+            .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
+        let as_of_ms =
+            here.map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
+        ShardLoss { shard: id.0, fate, events, missing, as_of_ms, stopped }
+    }
+
     /// Continues without the lost nodes, which must be the ones that [`Cluster::plan_recovery`]
-    /// found. Shards without any copy left start empty, which needs `give_up`.
+    /// found. Shards without any copy left start empty, which needs `give_up`, as does continuing
+    /// without a copy that has stopped.
     ///
     /// # Errors
     /// Fails if the recovery is refused or remains incomplete. It can be run again.
@@ -197,6 +240,8 @@ impl Cluster {
         self.local().log_works().map_err(|why| refused(&why))?;
         let _changing =
             changing.map_err(|_| refused("this node is opening or closing replicas; try again"))?;
+        // Before asking the others, so that of two nodes at least one notices the other.
+        let _recovering = self.inner.recovering.acquire().await;
         let recovery = self.plan_recovery().await?;
         if *lost != recovery.lost.iter().copied().collect() {
             let names: Vec<String> =
@@ -206,15 +251,10 @@ impl Cluster {
                 "the nodes that are down have changed, they are now: {names}. Check the plan again"
             )));
         }
-        let abandoned = recovery.with(&Fate::Lost);
-        // Such shards cannot wait for their nodes, since the recovery removes those for good.
-        if !give_up && !abandoned.is_empty() {
-            return Err(refused(&format!(
-                "no replica of {} is left; bring back a node that has one, or pass --give-up to \
-                 continue without its events",
-                named_shards(&abandoned)
-            )));
+        if let Some(why) = recovery.sacrifice().filter(|_| !give_up) {
+            return Err(refused(&why));
         }
+        let abandoned = recovery.with(&Fate::Lost);
         let command = MetaCommand::Recover {
             survivor: self.me(),
             lost: recovery.lost.clone(),
@@ -232,9 +272,8 @@ impl Cluster {
         match self.meta() {
             Some(meta) if recovery.metadata => {
                 *self.inner.meta_server.write() = None;
-                let forced = meta
-                    .go_on_alone(address.clone(), command, self.inner.meta_networks.clone())
-                    .await;
+                let forced =
+                    meta.go_on_alone(address, command, self.inner.meta_networks.clone()).await;
                 self.serve_meta(meta);
                 forced.map_err(AdminError)?;
             }
@@ -244,11 +283,9 @@ impl Cluster {
         self.record_loss(by, &recovery, epoch).await.map_err(|why| {
             AdminError(format!("the loss is not recorded yet: {why}; run the recovery again"))
         })?;
-        for shard in recovery.with(&Fate::Here).into_iter().chain(abandoned) {
-            let forced = self
-                .local()
-                .recover_as_only_voter(ShardId(shard), address.clone(), self.context())
-                .await;
+        for shard in recovery.with(&Fate::Here).iter().chain(&abandoned) {
+            let forced =
+                self.continue_shard(ShardId(*shard), epoch, abandoned.contains(shard)).await;
             forced.map_err(|error| {
                 AdminError(format!(
                     "shard {shard} is not recovered yet: {error}; run the recovery again"
@@ -256,6 +293,39 @@ impl Cluster {
             })?;
         }
         Ok(recovery)
+    }
+
+    /// Makes this node the only voter of a shard. A stopped replica gets a last chance to open
+    /// before it is discarded.
+    async fn continue_shard(
+        &self,
+        shard: ShardId,
+        epoch: u32,
+        is_given_up: bool,
+    ) -> Result<(), String> {
+        let (local, address) = (self.local(), &self.inner.options.advertise);
+        let force = || local.recover_as_only_voter(shard, address.clone(), epoch, self.context());
+        let may_discard = is_given_up && local.why_stopped(shard).is_some();
+        force().await?;
+        if may_discard && self.stops_again(shard).await {
+            local.discard_replica(shard).await?;
+            force().await?;
+        }
+        local.why_stopped(shard).map_or(Ok(()), Err)
+    }
+
+    /// Whether a replica that was just opened stops before it has applied its log.
+    async fn stops_again(&self, shard: ShardId) -> bool {
+        let has_stopped = || self.local().why_stopped(shard).is_some();
+        let is_through =
+            || self.replica(shard).is_some_and(|it| it.group().is_membership_committed);
+        let settled = async {
+            while !has_stopped() && !is_through() {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        let _ = tokio::time::timeout(LAST_CHANCE_TIME_MAX, settled).await;
+        has_stopped()
     }
 
     /// Waits for the end of the epoch `before`, and records what the recovery may lose.

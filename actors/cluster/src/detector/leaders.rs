@@ -1,7 +1,7 @@
 //! Cache of which node leads which shard, filled from heartbeats. It is only a hint: a node that
 //! receives a request checks for itself whether it leads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -107,6 +107,13 @@ impl Leaders {
         state.present().any(|(member, _)| known.heartbeats.get(&member).is_some_and(is_later))
     }
 
+    /// The members that have recently answered.
+    pub fn heard_lately(&self, now: Duration) -> BTreeSet<u64> {
+        let is_recent = |at: Duration| now.saturating_sub(at) <= HEARTBEAT_VALID_FOR;
+        let known = self.0.read();
+        known.heartbeats.iter().filter(|(_, (_, at))| is_recent(*at)).map(|(of, _)| *of).collect()
+    }
+
     /// Whether this member is alive and may become a leader.
     pub fn accepts_leadership(&self, member: u64, now: Duration) -> bool {
         let known = self.0.read();
@@ -189,6 +196,7 @@ mod tests {
             !leaders.has_newer_settings(&state, at(500) + HEARTBEAT_VALID_FOR + at(1)),
             "who is away for good keeps nobody waiting"
         );
+        assert_eq!(leaders.heard_lately(at(400) + HEARTBEAT_VALID_FOR), [2].into());
     }
 
     #[test]

@@ -103,6 +103,10 @@ impl MetaGroup {
         let (durable, durable_index) = DurableIndex::new(None);
         let machine = MetaMachine::open(disk, dir, blocking, stop.clone(), durable)
             .map_err(|e| e.to_string())?;
+        let purged = wal.state(META.0).ok().and_then(|log| log.purged);
+        if purged.is_some_and(|(index, _)| index > machine.applied_index()) {
+            return Err("metadata.json is missing or older than the log: put it back".to_owned());
+        }
         let this = Self::start(number, true, machine, wal, durable_index, stop, Alone).await?;
         let opened = this.lead_alone(me, first_command).await;
         if opened.is_err() {
@@ -260,9 +264,15 @@ impl MetaGroup {
         let _guard = self.restart_lock.lock().await;
         let command = encode(command)?;
         self.shutdown().await;
-        let forced =
-            recovery::make_only_voter(&self.wal, META, self.me, Peer { address }, vec![command.0])
-                .await;
+        let forced = recovery::make_only_voter(
+            &self.wal,
+            META,
+            self.me,
+            Peer { address },
+            vec![command.0],
+            0,
+        )
+        .await;
         self.restart(network).await?;
         forced.map_err(|e| e.to_string())
     }
@@ -428,12 +438,12 @@ impl MetaGroup {
                 .change(ChangeMembers::AddNodes(BTreeMap::from([(*number, peer.clone())])), true)
                 .await;
         }
-        // A voter that lags behind would delay every commit until it has caught up.
+        // A voter that lags behind would delay every commit until it has caught up. One that has
+        // never answered is at 0.
         let has_all = |member: &u64| {
-            group
-                .matched
-                .get(member)
-                .is_some_and(|matched| matched + LEARNER_LAG_MAX >= group.last_log_index)
+            group.matched.get(member).is_some_and(|&matched| {
+                matched > 0 && matched + LEARNER_LAG_MAX >= group.last_log_index
+            })
         };
         if wanted != group.voters
             && can_change_to(&wanted, &group.voters, alive)

@@ -33,6 +33,7 @@ pub async fn run(cluster: Cluster, mut context: Context) {
         {
             let _changing = cluster.local().lock_replicas().await;
             close_failed(&cluster, &mut reopened).await;
+            discard_given_up(&cluster).await;
             open_missing(&cluster, &state).await;
             open_orphaned(&cluster, &state, &mut orphaned).await;
             initialize_groups(&cluster, &state, cluster.now().saturating_sub(began)).await;
@@ -41,6 +42,22 @@ pub async fn run(cluster: Cluster, mut context: Context) {
         }
         if context.wait(tokio::time::timeout(CHECK_INTERVAL, changes.changed())).await.is_none() {
             return;
+        }
+    }
+}
+
+/// Empties the damaged replicas that a recovery on another node has left behind. Their groups would
+/// wait for them instead of growing, and they may have entries that no longer exist.
+async fn discard_given_up(cluster: &Cluster) {
+    for shard in (0..cluster.local().count()).map(ShardId) {
+        if let Some(heard) = cluster.inner.leaders.of(shard.0, cluster.now())
+            && cluster.local().was_given_up(shard, heard.lead.term)
+            && !heard.lead.voters.contains(&cluster.me())
+            && cluster.state().removal_notice(heard.leader).is_none()
+            && cluster.removed().is_none()
+            && let Err(error) = cluster.local().discard_replica(shard).await
+        {
+            tracing::warn!(%shard, error, "could not move a damaged replica aside");
         }
     }
 }

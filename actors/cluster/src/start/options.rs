@@ -58,6 +58,8 @@ pub enum StartError {
     Invalid(String),
     #[error("starting shard {shard}: {detail}")]
     Shard { shard: ShardId, detail: String },
+    #[error("starting the metadata group: {0}")]
+    Metadata(String),
 }
 
 impl NodeOptions {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tallymesh_protocol::command::encode_configure;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::shard_settings::ShardSettings;
+use tallymesh_storage::files::ShardFiles;
 use tokio::sync::{MutexGuard, OwnedMutexGuard};
 
 use super::replicas::{Replica, Slot};
@@ -182,6 +183,44 @@ impl LocalShards {
         applied.last_log_id.map(|_| (applied.state.counters().events, applied.state.log_time_ms()))
     }
 
+    /// Why the replica on this node has stopped, unless it is expected to restart by itself.
+    pub fn why_stopped(&self, shard: ShardId) -> Option<String> {
+        self.slot(shard)?.stop().filter(|stop| !stop.may_restart())?.get()
+    }
+
+    /// Whether the replica here has stopped, and its group has been recovered without it, as the
+    /// term of its leader shows.
+    pub fn was_given_up(&self, shard: ShardId, leader_term: u64) -> bool {
+        let is_older =
+            |own: ClosedReplica| own.has_log && recovery::was_recovered(own.term, leader_term);
+        self.why_stopped(shard).is_some()
+            && self.log_works().is_ok()
+            && ClosedReplica::of(&self.inner.log, shard).is_ok_and(is_older)
+    }
+
+    /// Empties a replica that has stopped. Its files are moved aside, because they may be the last
+    /// copy, and most of them may be intact.
+    ///
+    /// # Errors
+    /// Why it failed. No file is lost, and it can be retried.
+    pub async fn discard_replica(&self, shard: ShardId) -> Result<(), String> {
+        let stop = self.slot(shard).and_then(|slot| slot.stop().cloned());
+        self.close_stopped(shard, &stop.ok_or("this node has no replica of the shard")?).await;
+        let directory = tokio::time::timeout(DIRECTORY_TIME_MAX, self.lock_directory(shard)).await;
+        let _directory = directory.map_err(|_| "its directory is in use".to_owned())?;
+        let (options, log) = (self.options(), &self.inner.log);
+        let term = ClosedReplica::of(log, shard).map_err(|e| e.to_string())?.term;
+        let to = options.data_dir.join(format!("damaged/{shard}-{term}"));
+        let (disk, from) = (options.disk.clone(), options.shard_dir(shard));
+        let moved = options.blocking.run(move || ShardFiles::move_all(&*disk, &from, &to)).await;
+        moved.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+        tracing::warn!(%shard, "moved a stopped replica to damaged/ in the data directory");
+        self.inner.replicas.set(shard, Slot::Elsewhere { shard });
+        let (disk, dir) = (options.disk.clone(), options.shard_dir(shard));
+        let removed = tombstone::remove(log, shard, disk, dir, options.blocking).await;
+        removed.map(drop).map_err(|e| e.to_string())
+    }
+
     /// Recovers a shard that has lost its majority: the replica on this node becomes the only
     /// voter. If there is none, the shard starts empty. See [`recovery`].
     ///
@@ -191,6 +230,7 @@ impl LocalShards {
         &self,
         shard: ShardId,
         address: String,
+        epoch: u32,
         context: ReplicaContext,
     ) -> Result<(), String> {
         self.close_replica(shard).await;
@@ -203,6 +243,7 @@ impl LocalShards {
             context.member,
             Peer { address },
             Vec::new(),
+            epoch,
         )
         .await;
         self.open_replica(shard, context).await;

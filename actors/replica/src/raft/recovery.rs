@@ -24,8 +24,14 @@ use super::{Command, Peer};
 /// elections since.
 const TERMS_SKIPPED: u64 = 1 << 20;
 
+/// Whether a group has been recovered between two terms. Elections alone do not get that far.
+pub fn was_recovered(since_term: u64, term: u64) -> bool {
+    term.saturating_sub(since_term) > TERMS_SKIPPED / 2
+}
+
 /// Makes this node the only voter of a group, and then appends `commands`. The replica must not be
 /// open. If this node has no data of the group, it starts empty. Can be retried after a failure.
+/// `epoch` is the number of earlier recoveries that this replica may know nothing of.
 ///
 /// # Errors
 /// Fails on a disk error, or if the log cannot be read.
@@ -35,6 +41,7 @@ pub async fn make_only_voter(
     me: u64,
     peer: Peer,
     commands: Vec<Bytes>,
+    epoch: u32,
 ) -> Result<(), StorageError> {
     let state = wal.state(group.0)?;
     let voted = state
@@ -43,7 +50,10 @@ pub async fn make_only_voter(
         .transpose()?
         .map_or(0, |vote| vote.leader_id.term);
     let last = LogEnd::new(wal, group).last()?;
-    let term = voted.max(last.map_or(0, |last| last.leader_id.term)) + TERMS_SKIPPED;
+    // A recovery forces a group twice if it has to discard the replica.
+    let of_earlier = u64::from(epoch) * 2 * TERMS_SKIPPED;
+    let term =
+        voted.max(of_earlier).max(last.map_or(0, |last| last.leader_id.term)) + TERMS_SKIPPED;
     let next = last.map_or(0, |last| last.index + 1);
     if state.meta.is_some() {
         // Clears the vote threshold: no other replica is left to send the entries that it requires.

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use tallymesh_cluster::bootstrap::NodeDescriptor;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
 use tallymesh_cluster::meta::group::machine::MetaMachine;
-use tallymesh_cluster::meta::group::{META, MetaGroup, MetaStorage};
+use tallymesh_cluster::meta::group::{MetaGroup, MetaStorage};
 use tallymesh_cluster::meta::metrics::configured::with_configured;
 use tallymesh_cluster::meta::settings::Copies;
 use tallymesh_cluster::meta::tenants::TenantRecord;
@@ -166,9 +166,8 @@ async fn open_cluster_of_one(
         tenants: BTreeMap::from([(Tenant::default(), TenantRecord::new(&mut random))]),
         members: vec![me.clone()],
     };
-    let meta = MetaGroup::open_alone(me.clone(), storage, found)
-        .await
-        .map_err(|detail| StartError::Shard { shard: META, detail })?;
+    let meta =
+        MetaGroup::open_alone(me.clone(), storage, found).await.map_err(StartError::Metadata)?;
     let opening =
         (0..options.shards).map(|shard| local.open_alone(number, StopReason::new(ShardId(shard))));
     let shards: Vec<Result<ShardParts, StopReason>> = join_all(opening).await;

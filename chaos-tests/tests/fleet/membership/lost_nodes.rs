@@ -108,6 +108,73 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_replica_gives_way_to_a_good_one_or_begins_empty() -> Result<()> {
+    const RECOVER: &str = "/v1/cluster/recover";
+    let mut test = TestCluster::start(options(3)?).await?;
+    let fleet = test.fleet.clone();
+    fleet.nodes[2].kill().await?;
+    test.write_some(&[0, 1], 5).await?;
+    let events = fleet.cluster(1).await?["shards"][0]["events"].clone();
+    ensure!(events.as_u64() > Some(0), "{events}");
+    // Shard 0 has one good replica left, and shard 1 has none.
+    for (node, shards) in [(0, 0..2), (1, 1..2)] {
+        fleet.terminate(node).await?;
+        for shard in shards {
+            let manifest = fleet.nodes[node].data_dir.join(format!("shards/{shard}/snapshot"));
+            std::fs::write(manifest, "damaged")?;
+        }
+        fleet.nodes[node].start().await?;
+    }
+    for (node, right) in [(0, json!(["elsewhere", "lost"])), (1, json!(["here", "lost"]))] {
+        let planned = fleet.until("the plan is right", PATIENCE, async || {
+            let plan = ask(&test, node, RECOVER, json!({"dry_run": true})).await;
+            let plan = plan.map_err(|error| format!("{error:#}"))?;
+            let shards = plan["shards"].as_array().into_iter().flatten();
+            let fates = json!(Vec::from_iter(shards.map(|shard| &shard["fate"])));
+            if fates == right { Ok(()) } else { Err(plan.to_string()) }
+        });
+        planned.await?;
+    }
+    let recover = async |node: usize, give_up: bool| {
+        let body = json!({"lost": ["n3"], "give_up": give_up});
+        fleet.http.post(&fleet.nodes[node], RECOVER, &body, PATIENCE).await
+    };
+    let refused = format!("{:?}", recover(1, false).await);
+    ensure!(refused.contains("has stopped"), "{refused}");
+    // Of two recoveries at once, one or both are refused. The second node does what is left.
+    tokio::join!(recover(0, true), recover(1, true));
+    let recovered = fleet.until("all shards are recovered", PATIENCE, async || {
+        match fleet.http.post(&fleet.nodes[1], RECOVER, &json!({"dry_run": true}), PATIENCE).await {
+            HttpOutcome::Problem(_, why) if why.contains("nothing to recover") => Ok(()),
+            HttpOutcome::Answered(plan) => {
+                let body = json!({"lost": plan["lost"], "give_up": true});
+                Err(format!("{:?}", ask(&test, 1, RECOVER, body).await))
+            }
+            other => Err(format!("{other:?}")),
+        }
+    });
+    recovered.await?;
+    let losses = fleet.http.get_ok(&fleet.nodes[1], "/v1/cluster/losses", &[]).await?;
+    let emptied = losses["data"].as_array().into_iter().flatten().filter(|of| of["from"].is_null());
+    ensure!(emptied.count() == 1, "{losses}");
+    let counted = fleet.until("the good replica has its events", PATIENCE, async || {
+        let cluster = fleet.cluster(1).await.map_err(|error| format!("{error:#}"))?;
+        let counts = [0, 1].map(|shard| &cluster["shards"][shard]["events"]);
+        if counts == [&events, &json!(0)] { Ok(()) } else { Err(cluster.to_string()) }
+    });
+    counted.await?;
+    test.write_some(&[0, 1], 3).await?;
+    // The damaged replicas are rebuilt, and their files are kept.
+    fleet.nodes[2].wipe().await?;
+    fleet.nodes[2].start().await?;
+    may_lose(&test, 0, 1).await?;
+    for (node, replicas) in [(0, 2), (1, 1)] {
+        ensure!(std::fs::read_dir(fleet.nodes[node].data_dir.join("damaged"))?.count() == replicas);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_removed_when_nothing_is_lost_with_it() -> Result<()> {
     let mut test = TestCluster::start(options(3)?).await?;
     test.write_some(&[0, 1, 2], 5).await?;

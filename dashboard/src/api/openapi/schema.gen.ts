@@ -5482,13 +5482,20 @@ export interface components {
              *     this node has not heard from that leader since it started.
              */
             missing: number | null;
-            /** @description Names of the nodes where it can be recovered, if `fate` is `elsewhere`. */
+            /**
+             * @description Names of the nodes where it can be recovered, if `fate` is `elsewhere`. Empty if a new node
+             *     has to join first.
+             */
             on: string[];
             /**
              * Format: int32
              * @description Shard number.
              */
             shard: number;
+            /** @description Replicas on surviving nodes that have stopped: the reason, by node name. */
+            stopped: {
+                [key: string]: string;
+            };
         };
         /** @description Which nodes are lost, and what to do. */
         RecoverRequest: {
@@ -5496,7 +5503,7 @@ export interface components {
             dry_run?: boolean;
             /**
              * @description Whether shards with no remaining replica may be recreated empty. Their events are lost.
-             *     Without this, the recovery is refused if there are any.
+             *     Without this, the recovery is refused if there are any, or if a replica is `stopped`.
              */
             give_up?: boolean;
             /**

@@ -51,7 +51,11 @@ pub fn next_step(
         );
     }
     let near = |member: &u64, lag: u64| {
-        group.matched.get(member).is_some_and(|matched| matched + lag >= group.last_log_index)
+        // A replica that has never answered is at 0, which is near the end of a short log.
+        group
+            .matched
+            .get(member)
+            .is_some_and(|&matched| matched > 0 && matched + lag >= group.last_log_index)
     };
     let may_lead = |member: &u64| {
         *member != me
@@ -156,6 +160,12 @@ mod tests {
         );
         assert_eq!(next(&group(&[1, 2, 4], &[3], &[])), GroupStep::RemoveLearner(3));
         assert_eq!(next(&group(&[1, 2, 4], &[], &[])), GroupStep::Done);
+    }
+
+    #[test]
+    fn a_learner_that_has_never_answered_gets_no_vote_however_short_the_log() {
+        let young = Group { last_log_index: 3, ..group(&[1], &[2], &[(2, 0)]) };
+        assert_eq!(next_step(&young, &placed(&[1, 2]), 1, &set(&[2])), GroupStep::Wait);
     }
 
     #[test]

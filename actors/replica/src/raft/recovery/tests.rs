@@ -26,7 +26,7 @@ fn open(disk: &SimDisk) -> (Wal, WalWriter) {
 /// Runs the recovery while driving the log's writer.
 fn force(wal: &Wal, writer: &mut WalWriter) {
     let forced =
-        make_only_voter(wal, SHARD, ME, Peer::default(), vec![Bytes::from_static(b"decided")]);
+        make_only_voter(wal, SHARD, ME, Peer::default(), vec![Bytes::from_static(b"decided")], 0);
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
     runtime.block_on(async {
         tokio::pin!(forced);

@@ -1,7 +1,7 @@
 //! `POST /v1/cluster/recover`: lets the cluster continue after a majority of the replicas is lost
 //! for good.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::body::Body;
@@ -26,7 +26,7 @@ pub struct RecoverRequest {
     #[serde(default)]
     lost: Vec<String>,
     /// Whether shards with no remaining replica may be recreated empty. Their events are lost.
-    /// Without this, the recovery is refused if there are any.
+    /// Without this, the recovery is refused if there are any, or if a replica is `stopped`.
     #[serde(default)]
     give_up: bool,
     /// Only return what would be recovered, and what is missing.
@@ -71,7 +71,8 @@ struct RecoveredShard {
     shard: u16,
     /// What happens to the shard.
     fate: ShardFate,
-    /// Names of the nodes where it can be recovered, if `fate` is `elsewhere`.
+    /// Names of the nodes where it can be recovered, if `fate` is `elsewhere`. Empty if a new node
+    /// has to join first.
     on: Vec<String>,
     /// Number of events in this node's replica.
     events: u64,
@@ -82,6 +83,8 @@ struct RecoveredShard {
     /// Time up to which this node's replica is known to be complete. Null if it has no replica.
     #[schema(required, format = DateTime)]
     as_of: Option<String>,
+    /// Replicas on surviving nodes that have stopped: the reason, by node name.
+    stopped: BTreeMap<String, String>,
 }
 
 fn told(cluster: &Cluster, dry_run: bool, recovery: &Recovery) -> Recovered {
@@ -94,6 +97,7 @@ fn told(cluster: &Cluster, dry_run: bool, recovery: &Recovery) -> Recovered {
             Fate::There(on) => (ShardFate::Elsewhere, names(on)),
             Fate::Lost => (ShardFate::Lost, Vec::new()),
         };
+        let stopped = shard.stopped.iter();
         RecoveredShard {
             shard: shard.shard,
             fate,
@@ -101,6 +105,7 @@ fn told(cluster: &Cluster, dry_run: bool, recovery: &Recovery) -> Recovered {
             events: shard.events,
             missing: shard.missing,
             as_of: shard.as_of_ms.map(rfc3339),
+            stopped: stopped.map(|(member, why)| (cluster.name_of(*member), why.clone())).collect(),
         }
     };
     Recovered {

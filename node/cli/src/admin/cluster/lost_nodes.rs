@@ -1,5 +1,6 @@
 //! `tallymesh cluster remove | recover`: commands for nodes that are permanently lost.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -73,7 +74,8 @@ pub struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
-    /// Re-create shards that have no surviving replica as empty shards
+    /// Re-create shards that have no surviving replica as empty shards, and continue without
+    /// replicas that have stopped
     #[arg(long)]
     give_up: bool,
     #[command(flatten)]
@@ -121,6 +123,28 @@ struct Shard {
     events: u64,
     missing: Option<u64>,
     as_of: Option<String>,
+    /// Why replicas have stopped, by node.
+    stopped: BTreeMap<String, String>,
+}
+
+impl Shard {
+    fn is_elsewhere(&self) -> bool {
+        self.fate == "elsewhere"
+    }
+
+    fn needs_give_up(&self) -> bool {
+        self.fate == "lost" || !self.stopped.is_empty()
+    }
+}
+
+impl Recovered {
+    /// Where else the command has to run, if anywhere.
+    fn next_nodes(&self) -> Option<String> {
+        let elsewhere = self.shards.iter().filter(|shard| shard.is_elsewhere());
+        let nodes: BTreeSet<&str> =
+            elsewhere.map(|shard| shard.on.first().map_or("a new node", String::as_str)).collect();
+        (!nodes.is_empty()).then(|| Vec::from_iter(nodes).join(", then on "))
+    }
 }
 
 pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
@@ -136,7 +160,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         };
     }
     eprint!("{}", describe(&recovered, args.give_up));
-    if !args.give_up && recovered.shards.iter().any(|shard| shard.fate == "lost") {
+    if !args.give_up && recovered.shards.iter().any(Shard::needs_give_up) {
         return Err(CliError::Failed("nothing was changed".to_owned()));
     }
     let question = format!("Are {} lost for good?", list(&recovered.lost));
@@ -154,7 +178,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         print_json(&answer)?;
     }
     let began = Instant::now();
-    let goes_on = |shard: &&Shard| shard.fate != "elsewhere";
+    let goes_on = |shard: &&Shard| !shard.is_elsewhere();
     let awaited: Vec<u16> =
         recovered.shards.iter().filter(goes_on).map(|shard| shard.shard).collect();
     loop {
@@ -175,11 +199,14 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    eprintln!(
-        "{} continues. Start new nodes with empty directories and --join; with three nodes, each \
-         shard has three replicas again.",
-        recovered.node
-    );
+    match recovered.next_nodes() {
+        Some(nodes) => eprintln!("{} is done. Now run this command on {nodes}.", recovered.node),
+        None => eprintln!(
+            "{} continues. Start new nodes with empty directories and --join; with three nodes, \
+             each shard has three replicas again.",
+            recovered.node
+        ),
+    }
     if !awaited.is_empty() {
         let advice = if latest_loss(&client).await > loss_before {
             "Answers that may lack events say so until you dismiss the loss"
@@ -203,7 +230,7 @@ fn print(text: &str) -> Result<(), CliError> {
 }
 
 fn list(names: &[String]) -> String {
-    if names.is_empty() { "the unreachable nodes".to_owned() } else { names.join(", ") }
+    if names.is_empty() { "the other replicas".to_owned() } else { names.join(", ") }
 }
 
 /// Describes what can continue and what is missing.
@@ -254,19 +281,13 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
             ));
         }
     }
-    let elsewhere = those("elsewhere");
-    if !elsewhere.is_empty() {
-        let mut nodes: Vec<&str> =
-            elsewhere.iter().flat_map(|shard| shard.on.iter().map(String::as_str)).collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        let line = format!(
-            "{} best replica elsewhere ({}): run this command on {} afterwards.\n",
-            count(&elsewhere, "has its", "have their"),
-            numbers(&elsewhere),
-            nodes.join(", ")
-        );
-        text.push_str(&line);
+    if let Some(nodes) = recovered.next_nodes() {
+        let elsewhere = those("elsewhere");
+        text.push_str(&format!(
+            "{} to continue elsewhere ({}): afterwards, run this command on {nodes}.\n",
+            count(&elsewhere, "has", "have"),
+            numbers(&elsewhere)
+        ));
     }
     let lost = those("lost");
     if !lost.is_empty() {
@@ -280,6 +301,16 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
             count(&lost, "has", "have"),
             numbers(&lost)
         ));
+    }
+    for Shard { shard, stopped, .. } in &recovered.shards {
+        for (node, why) in stopped {
+            text.push_str(&format!("Shard {shard} has stopped on {node}: {why}\n"));
+        }
+    }
+    if recovered.shards.iter().any(|shard| !shard.stopped.is_empty()) {
+        text.push_str(
+            "If that can be mended, do so and restart the node. --give-up continues without it.\n",
+        );
     }
     text.push_str("\nIf this node was down or cut off, the changes that it missed are undone:\n");
     text.push_str("- deleted events and forgotten people return;\n");
@@ -306,7 +337,8 @@ mod tests {
                 "events": events,
                 "missing": missing,
                 "as_of": "2026-01-01T12:00:00Z",
-                "on": ["n4"]
+                "on": ["n4"],
+                "stopped": if shard == 4 { json!({"n1": "bad checksum"}) } else { json!({}) }
             })
         };
         let shards = [
@@ -325,7 +357,8 @@ mod tests {
             "Known to be missing: 7 events.",
             "Unknown for 1 of them",
             "after 2026-01-01T12:00:00Z may be missing",
-            "1 shard has its best replica elsewhere (3): run this command on n4",
+            "1 shard has to continue elsewhere (3): afterwards, run this command on n4",
+            "Shard 4 has stopped on n1: bad checksum",
             "1 shard has no replica left (4)",
             "--give-up",
             "revoked keys work again",
