@@ -107,6 +107,11 @@ impl Run {
             (self.service().agreed(), &self.caller().tenant, self.service().now_ms());
         let definitions = agreed.definitions_of(tenant);
         let counted = prepared.counted(definitions)?;
+        // The metric may have been removed or changed while this node was paused or cut off.
+        let cluster = self.service().router().cluster();
+        if cluster.is_some_and(|cluster| !cluster.has_confirmed_settings(agreed.state())) {
+            return None;
+        }
         let range = counted.range.from_ms..counted.range.to_ms;
         let missed = agreed.state().uncounted.of(tenant, &counted.metric);
         if missed.is_some_and(|missed| !common(&missed.times, &[range]).is_empty()) {
