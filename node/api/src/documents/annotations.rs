@@ -213,8 +213,8 @@ async fn add(
     caller: Caller,
     body: Body,
 ) -> Result<Json<Annotation>, HttpProblem> {
-    app.router.prepare_change().await?;
     may_write(&caller)?;
+    app.router.prepare_change().await?;
     let request: AnnotationRequest = json_body(body).await?;
     let (id, kept) = request.checked(app.now_ms())?;
     let id = id.unwrap_or_else(|| format!("{:016x}", app.ids.next() as u64));
@@ -258,8 +258,8 @@ async fn remove(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Annotation>, HttpProblem> {
-    app.router.prepare_change().await?;
     may_write(&caller)?;
+    app.router.prepare_change().await?;
     let known = all(&app, &caller).into_iter().find(|(_, shown)| shown.id == id);
     let (document, (_, shown)) =
         find(&app, &caller, ANNOTATIONS, &id).zip(known).ok_or_else(|| gone(&id))?;

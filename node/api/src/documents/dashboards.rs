@@ -315,8 +315,8 @@ async fn restore(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Answered, HttpProblem> {
-    app.router.prepare_change().await?;
     may_write(&caller)?;
+    app.router.prepare_change().await?;
     let RestoreRequest { version } = json_body(body).await?;
     let document = existing(&app, &caller, &name)?;
     let text = version_of(&document, version)?.body.clone();

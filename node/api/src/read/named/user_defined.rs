@@ -393,8 +393,8 @@ pub(super) async fn put_named(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Listed>, HttpProblem> {
-    app.router.prepare_change().await?;
     may_write(&caller)?;
+    app.router.prepare_change().await?;
     let bad = |field: &str, detail: String| {
         HttpProblem::from(Problem::new(ErrorCode::BadParameter, detail).field(field))
     };
