@@ -47,7 +47,8 @@ pub async fn run(cluster: Cluster, mut context: Context) {
 }
 
 /// Empties the damaged replicas that a recovery on another node has left behind. Their groups would
-/// wait for them instead of growing, and they may have entries that no longer exist.
+/// wait for them instead of growing, and they may have entries that no longer exist. Closed
+/// ones may have been damaged before a restart, and would be deleted like those that were moved.
 async fn discard_given_up(cluster: &Cluster) {
     for shard in (0..cluster.local().count()).map(ShardId) {
         if let Some(heard) = cluster.inner.leaders.of(shard.0, cluster.now())

@@ -188,24 +188,25 @@ impl LocalShards {
         self.slot(shard)?.stop().filter(|stop| !stop.may_restart())?.get()
     }
 
-    /// Whether the replica here has stopped, and its group has been recovered without it, as the
-    /// term of its leader shows.
+    /// Whether the replica here has stopped or was closed, and its group has been recovered without
+    /// it, as the term of its leader shows.
     pub fn was_given_up(&self, shard: ShardId, leader_term: u64) -> bool {
         let is_older =
             |own: ClosedReplica| own.has_log && recovery::was_recovered(own.term, leader_term);
-        self.why_stopped(shard).is_some()
+        (self.why_stopped(shard).is_some() || self.remains(shard).is_some())
             && self.log_works().is_ok()
             && ClosedReplica::of(&self.inner.log, shard).is_ok_and(is_older)
     }
 
-    /// Empties a replica that has stopped. Its files are moved aside, because they may be the last
+    /// Empties a replica that was given up. Its files are moved aside, because they may be the last
     /// copy, and most of them may be intact.
     ///
     /// # Errors
     /// Why it failed. No file is lost, and it can be retried.
     pub async fn discard_replica(&self, shard: ShardId) -> Result<(), String> {
-        let stop = self.slot(shard).and_then(|slot| slot.stop().cloned());
-        self.close_stopped(shard, &stop.ok_or("this node has no replica of the shard")?).await;
+        if let Some(stop) = self.slot(shard).and_then(|slot| slot.stop().cloned()) {
+            self.close_stopped(shard, &stop).await;
+        }
         let directory = tokio::time::timeout(DIRECTORY_TIME_MAX, self.lock_directory(shard)).await;
         let _directory = directory.map_err(|_| "its directory is in use".to_owned())?;
         let (options, log) = (self.options(), &self.inner.log);
@@ -214,7 +215,7 @@ impl LocalShards {
         let (disk, from) = (options.disk.clone(), options.shard_dir(shard));
         let moved = options.blocking.run(move || ShardFiles::move_all(&*disk, &from, &to)).await;
         moved.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-        tracing::warn!(%shard, "moved a stopped replica to damaged/ in the data directory");
+        tracing::warn!(%shard, "moved a replica that was given up to the folder `damaged`");
         self.inner.replicas.set(shard, Slot::Elsewhere { shard });
         let (disk, dir) = (options.disk.clone(), options.shard_dir(shard));
         let removed = tombstone::remove(log, shard, disk, dir, options.blocking).await;

@@ -234,7 +234,7 @@ impl LocalShards {
         let LocalOptions { clock, blocking, disk, .. } = self.options();
         // Opening the state would take the shard for a new one, and its files for leftovers.
         let (manifest, log) = (files.manifest_path(), self.inner.log.state(id.0));
-        if log.is_ok_and(|log| log.purged.is_some()) && !disk.exists(&manifest) {
+        if !disk.exists(&manifest) && log.map_err(|e| e.to_string())?.purged.is_some() {
             let manifest = manifest.display();
             return Err(format!("damaged: {manifest} is missing, and the log begins after it"));
         }

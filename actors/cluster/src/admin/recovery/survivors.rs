@@ -52,8 +52,9 @@ impl Survivors {
     }
 }
 
-fn position(log: &LastLog) -> (u64, u64) {
-    (log.term, log.index)
+/// Of equal logs, that of an open replica is the better one.
+fn position(log: &LastLog) -> (u64, u64, bool) {
+    (log.term, log.index, !log.voters.is_empty())
 }
 
 #[cfg(test)]
@@ -101,5 +102,7 @@ mod tests {
     fn only_the_longest_logs_are_named() {
         let all = survivors([log(1, 7, &[]), log(1, 8, &[]), log(1, 9, &[]), log(1, 9, &[])]);
         assert_eq!([1, 4].map(|me| all.ahead_of(me, SHARD)), [vec![3, 4], vec![]]);
+        let closed_and_open = survivors([log(1, 9, &[]), log(1, 9, &[2, 3, 4])]);
+        assert_eq!(closed_and_open.ahead_of(1, SHARD), [2]);
     }
 }

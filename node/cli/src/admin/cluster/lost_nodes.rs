@@ -131,13 +131,19 @@ impl Shard {
     fn is_elsewhere(&self) -> bool {
         self.fate == "elsewhere"
     }
-
-    fn needs_give_up(&self) -> bool {
-        self.fate == "lost" || !self.stopped.is_empty()
-    }
 }
 
 impl Recovered {
+    /// What needs `--give-up`: whole shards, and their replicas on single nodes.
+    fn given_up(&self) -> BTreeSet<(u16, Option<&str>)> {
+        let mut all = BTreeSet::new();
+        for Shard { shard, fate, stopped, .. } in &self.shards {
+            all.extend((fate == "lost").then_some((*shard, None)));
+            all.extend(stopped.keys().map(|node| (*shard, Some(node.as_str()))));
+        }
+        all
+    }
+
     /// Where else the command has to run, if anywhere.
     fn next_nodes(&self) -> Option<String> {
         let elsewhere = self.shards.iter().filter(|shard| shard.is_elsewhere());
@@ -149,9 +155,7 @@ impl Recovered {
 
 pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
-    let plan = ask(&client, "/v1/cluster/recover", &json!({ "dry_run": true })).await?;
-    let recovered: Recovered = serde_json::from_value(plan.clone())
-        .map_err(|e| CliError::Failed(format!("invalid answer: {e}")))?;
+    let (plan, recovered) = ask_plan(&client).await?;
     if args.dry_run {
         return if args.output.format == Format::Json {
             print_json(&plan)
@@ -160,12 +164,17 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         };
     }
     eprint!("{}", describe(&recovered, args.give_up));
-    if !args.give_up && recovered.shards.iter().any(Shard::needs_give_up) {
+    if !args.give_up && !recovered.given_up().is_empty() {
         return Err(CliError::Failed("nothing was changed".to_owned()));
     }
     let question = format!("Are {} lost for good?", list(&recovered.lost));
     if !args.yes && prompt(&question, "Type yes:")? != "yes" {
         return Err(CliError::Failed("nothing was changed".to_owned()));
+    }
+    // The question may have waited for long.
+    if !ask_plan(&client).await?.1.given_up().is_subset(&recovered.given_up()) {
+        let why = "more would be given up than was shown, so nothing was changed: run this again";
+        return Err(CliError::Failed(why.to_owned()));
     }
     let loss_before = latest_loss(&client).await;
     let answer = ask(
@@ -217,6 +226,14 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         eprintln!("{advice}: tallymesh cluster losses");
     }
     Ok(())
+}
+
+/// The plan as the node has sent it, and parsed.
+async fn ask_plan(client: &Client) -> Result<(serde_json::Value, Recovered), CliError> {
+    let plan = ask(client, "/v1/cluster/recover", &json!({ "dry_run": true })).await?;
+    let recovered: Recovered = serde_json::from_value(plan.clone())
+        .map_err(|e| CliError::Failed(format!("invalid answer: {e}")))?;
+    Ok((plan, recovered))
 }
 
 /// The id of the latest loss that is on record. Old nodes record none.
