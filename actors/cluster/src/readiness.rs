@@ -18,6 +18,7 @@ use super::detector::has_majority;
 use super::detector::leaders::HEARTBEAT_VALID_FOR;
 use super::messages::NodeStatus;
 use super::meta::group::META;
+use super::meta::group::voters::has_quorum;
 use super::meta::{MemberState, MetaState};
 use super::{Cluster, REQUEST_TIMEOUT, Route};
 
@@ -58,8 +59,7 @@ impl Cluster {
         let (leaders, now, voters) = (&self.inner.leaders, self.now(), self.voters_of(META));
         let mut heard = leaders.heard_lately(now);
         heard.insert(self.me());
-        2 * voters.intersection(&heard).count() > voters.len()
-            && !leaders.has_newer_settings(state, now)
+        has_quorum(&voters, &heard) && !leaders.has_newer_settings(state, now)
     }
 
     /// Records that another member reported this node as removed.

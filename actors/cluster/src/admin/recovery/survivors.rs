@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tallymesh_protocol::hash::ShardId;
 
 use crate::messages::LastLog;
+use crate::meta::group::voters::has_quorum;
 
 /// The logs of all members that are up, by member.
 pub(super) struct Survivors(pub BTreeMap<u64, Vec<LastLog>>);
@@ -48,7 +49,7 @@ impl Survivors {
 
     /// Whether most of these voters are sound.
     pub fn are_majority(&self, group: ShardId, voters: &BTreeSet<u64>) -> bool {
-        2 * voters.intersection(&self.sound(group)).count() > voters.len()
+        has_quorum(voters, &self.sound(group))
     }
 }
 
