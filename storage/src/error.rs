@@ -40,6 +40,15 @@ impl StorageError {
         matches!(self, Self::Io { source, .. } if lacks_room(source))
     }
 
+    /// Whether a file is damaged or missing, as opposed to a fault that may pass.
+    pub fn is_damage(&self) -> bool {
+        use std::io::ErrorKind::{NotFound, UnexpectedEof};
+        match self {
+            Self::Io { source, .. } => matches!(source.kind(), NotFound | UnexpectedEof),
+            other => matches!(other, Self::Damaged { .. }),
+        }
+    }
+
     pub fn damaged(path: impl Into<PathBuf>, offset: u64, detail: impl Into<String>) -> Self {
         Self::Damaged { path: path.into(), offset, detail: detail.into() }
     }

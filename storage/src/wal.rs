@@ -27,7 +27,8 @@
 //! checkpoints repeat the numbers, so it is known which groups lost records in a damaged area.
 //! Those groups return [`StorageError::Damaged`] from then on, and so does any group that cannot be
 //! proved complete. A group that has no live entries at a later checkpoint is restored from that
-//! checkpoint.
+//! checkpoint. A group continues at the next start if its damaged or missing file was put back.
+//! Without its newest segment, the log does not open at all. [`LogRemains`] reads what is left.
 //!
 //! **If the writer panics**, another one replaces it and reads the files as after a crash
 //! ([`Wal::read_again`]). All pending requests get an error.
@@ -65,6 +66,7 @@ use crate::disk::Disk;
 use shared::Shared;
 use shared::request::Op;
 
+pub use recover::remains::LogRemains;
 pub use recover::{Recovered, TornTail};
 pub use stats::{GroupStats, Pin, WalStats};
 pub use writer::WalWriter;
@@ -164,8 +166,9 @@ impl Wal {
     /// caller must hold the lock of the data directory.
     ///
     /// # Errors
-    /// I/O errors, or a format version that this build does not know. Damage is not an error here:
-    /// it is reported in [`Recovered`], and requests to the affected groups fail.
+    /// I/O errors, or a format version that this build does not know. `Damaged` if the newest
+    /// segment is missing. Other damage is reported in [`Recovered`], and requests to the affected
+    /// groups fail.
     pub fn open(
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
@@ -179,6 +182,11 @@ impl Wal {
             )));
         }
         recover::open(disk, clock, dir, options)
+    }
+
+    /// Whether any of the `names` in a directory is that of a segment.
+    pub fn has_segments(names: &[String]) -> bool {
+        !segment::numbers(names).is_empty()
     }
 
     /// Reports that the writer panicked. Pending requests fail, and new ones are refused until

@@ -45,6 +45,8 @@ pub(super) fn run(mut input: Input<'_>) {
         opened.writer.mark();
     }
     let mut files = disk.files();
+    // With its marker, a log that lacks the newest segment would not be read at all.
+    files.retain(|path, _| path.extension().is_some());
     let marked = files.iter().next_back().filter(|_| is_marked).map(|(path, bytes)| {
         // The sync mark may overwrite preallocated zeroes. No new mark is written if everything was
         // already marked as synced.

@@ -19,6 +19,9 @@ pub(in crate::wal) struct GroupOnDisk {
     last: u64,
     /// Set if the group was stopped: this segment and all later ones are kept for repair.
     pub pinned_segment: Option<u64>,
+    /// Whether no record after `sequence` can be in a damaged area. It only matters for a stopped
+    /// group.
+    pub is_end_known: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

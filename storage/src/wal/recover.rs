@@ -1,6 +1,7 @@
 //! Opens a log: reads the segments, distinguishes torn writes from damage, rebuilds the state of
 //! the groups, and starts a new segment.
 
+pub(super) mod remains;
 mod replay;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +15,7 @@ use super::format::{
     SEGMENT_HEADER_BYTES, VERSION,
 };
 use super::on_disk::GroupOnDisk;
-use super::segment::checkpoint;
+use super::segment::{checkpoint, newest};
 use super::shared::Shared;
 use super::shared::index::GroupIndex;
 use super::writer::{ClosedSegment, WalWriter, WriterParts};
@@ -23,6 +24,8 @@ use crate::StorageError;
 use crate::clock::Clock;
 use crate::disk::{Disk, replace_file, temporary_name};
 use replay::Replay;
+
+const MISSING: &str = "this segment is missing";
 
 /// Report of what was found when a log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,6 +116,10 @@ pub(super) fn open_again(
 fn read(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StorageError> {
     disk.create_dir_all(dir).map_err(|e| StorageError::io("make", dir, e))?;
     let names = disk.list(dir).map_err(|e| StorageError::io("list", dir, e))?;
+    if let Some(path) = newest::missing(dir, &names) {
+        // Any group may have had records there, and a new segment would take its name.
+        return Err(StorageError::damaged(path, 0, MISSING));
+    }
     for name in names.iter().filter(|name| segment::is_temporary(name)) {
         let path = dir.join(name);
         disk.remove(&path).map_err(|e| StorageError::io("remove", &path, e))?;
@@ -125,7 +132,7 @@ fn read(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StorageError> {
     let mut has_records = false;
     for &number in &numbers {
         if let Some(missing) = previous.map(|p: u64| p + 1).filter(|&next| next != number) {
-            replay.bad(missing, segment::path(dir, missing), 0, "this segment is missing", None);
+            replay.bad(missing, segment::path(dir, missing), 0, MISSING, None);
         }
         let is_last = Some(&number) == numbers.last();
         let before = recovered.records + replay.whole.damage_count();
@@ -211,14 +218,7 @@ fn read_segment(
 ) -> Result<ClosedSegment, StorageError> {
     let path = segment::path(dir, number);
     let bytes = disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
-    let mut items = match format::check_segment_header(&bytes, number) {
-        Ok(()) => Vec::new(),
-        Err(BadSegmentHeader::Damaged(detail)) => vec![Item::Bad { offset: 0, detail, head: None }],
-        Err(BadSegmentHeader::Version(found)) => {
-            return Err(StorageError::Version { path, found, known: VERSION });
-        }
-    };
-    scan(&bytes, number, &mut items);
+    let mut items = items_of(&bytes, number, &path)?;
     let mut end = bytes.len();
     if is_last {
         end = without_ahead(&bytes, &mut items);
@@ -277,7 +277,15 @@ fn is_first_checkpoint(item: &Item<'_>) -> bool {
         if place.offset as usize == SEGMENT_HEADER_BYTES && record.head.kind == Kind::Checkpoint && checkpoint::parse(record.body).is_some())
 }
 
-fn scan<'a>(bytes: &'a [u8], segment: u64, items: &mut Vec<Item<'a>>) {
+/// The records and the damaged areas of a segment.
+fn items_of<'a>(bytes: &'a [u8], segment: u64, path: &Path) -> Result<Vec<Item<'a>>, StorageError> {
+    let mut items = match format::check_segment_header(bytes, segment) {
+        Ok(()) => Vec::new(),
+        Err(BadSegmentHeader::Damaged(detail)) => vec![Item::Bad { offset: 0, detail, head: None }],
+        Err(BadSegmentHeader::Version(found)) => {
+            return Err(StorageError::Version { path: path.to_owned(), found, known: VERSION });
+        }
+    };
     let mut offset = SEGMENT_HEADER_BYTES;
     while offset < bytes.len() {
         let place = Place { segment, offset: offset as u32 };
@@ -299,6 +307,7 @@ fn scan<'a>(bytes: &'a [u8], segment: u64, items: &mut Vec<Item<'a>>) {
     if bytes.len() <= SEGMENT_HEADER_BYTES && items.is_empty() {
         items.push(Item::Bad { offset, detail: "the segment has no checkpoint", head: None });
     }
+    Ok(items)
 }
 
 /// Offset of the next record with an intact header, or the end.
@@ -355,9 +364,9 @@ fn report(recovered: &Recovered) {
             ?shards,
             metadata = !metadata.is_empty(),
             maybe_others = damage.stops_unknown_groups,
-            "the log is damaged: these shards are stopped on this node. Check the disk. If other \
-             nodes have copies of all its shards, start it with an empty data directory and its \
-             old name (ops/fleet.md); else restore a backup (docs/backup.md)"
+            "the log is damaged: these shards are stopped on this node. Check the disk, and put \
+             the file back if you have it. A single node can continue with `tallymesh salvage`; \
+             see ops/damaged-files.md"
         );
     }
 }

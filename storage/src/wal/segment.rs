@@ -1,6 +1,7 @@
 //! Segment files: names, creation, and reading a single record.
 
 pub(super) mod checkpoint;
+pub(super) mod newest;
 
 use std::path::{Path, PathBuf};
 
@@ -62,6 +63,7 @@ pub(super) fn create(
         file.sync()?;
         room.retry(|| disk.rename(&temporary, &path))?;
         disk.sync_dir(dir)?;
+        room.retry(|| newest::mark(disk, dir, segment))?;
         Ok(file)
     };
     let file = make().map_err(|e| StorageError::io("make", &path, e))?;

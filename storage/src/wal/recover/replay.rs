@@ -69,6 +69,7 @@ impl Replay {
         head: Option<RecordHead>,
     ) {
         let damage = self.add_damage(segment, path, offset, detail.to_owned());
+        self.groups.values_mut().for_each(|group| group.on_disk.is_end_known = false);
         match head {
             // A damaged checkpoint loses no records, but the first checkpoint of the log is the
             // only source of information about idle groups.
@@ -106,6 +107,7 @@ impl Replay {
         let group = self.groups.entry(record.head.group).or_default();
         let expected = group.on_disk.sequence.wrapping_add(1);
         group.on_disk.sequence = record.head.sequence;
+        group.on_disk.is_end_known = true;
         if group.damaged.is_some() {
             return;
         }
@@ -141,7 +143,9 @@ impl Replay {
             let agrees = known
                 .is_some_and(|g| g.damaged.is_none() && g.on_disk.sequence == checkpoint.sequence);
             let can_adopt = checkpoint.live.is_none() || (starts_log && known.is_none());
-            if checkpoint.damaged {
+            // A stopped group writes nothing, so it is complete again once its file is back.
+            let is_mended = agrees && checkpoint.is_end_known;
+            if checkpoint.damaged && !is_mended {
                 let why = known.and_then(|g| g.damaged.or(g.unproven)).or(last_damage);
                 let detail = "the group had been stopped for damage when this was written";
                 let damage = why.unwrap_or_else(|| {
@@ -171,7 +175,9 @@ impl Replay {
                 });
                 self.group(number).damaged = Some(damage);
             }
-            self.group(number).on_disk.sequence = checkpoint.sequence;
+            let on_disk = &mut self.group(number).on_disk;
+            (on_disk.sequence, on_disk.is_end_known) =
+                (checkpoint.sequence, checkpoint.is_end_known);
         }
     }
 
@@ -262,6 +268,7 @@ impl Group {
             group.on_disk.append(last, 0);
         }
         group.on_disk.sequence = checkpoint.sequence;
+        group.on_disk.is_end_known = true;
         group.on_disk.purged = checkpoint.purged.clone();
         group.on_disk.vote = checkpoint.vote.clone();
         group.on_disk.meta = checkpoint.meta.clone();

@@ -15,6 +15,8 @@ const PURGED: u16 = 2;
 const LIVE: u16 = 4;
 const VOTE: u16 = 8;
 const META: u16 = 16;
+/// Only together with `DAMAGED`. Older builds ignore it.
+const END_KNOWN: u16 = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::wal) struct GroupCheckpoint {
@@ -23,6 +25,8 @@ pub(in crate::wal) struct GroupCheckpoint {
     pub sequence: u32,
     /// Whether the group was stopped because of damage.
     pub damaged: bool,
+    /// False if the group may have had records after `sequence`, in a damaged area.
+    pub is_end_known: bool,
     pub purged: Option<(u64, Bytes)>,
     /// First and last live entry.
     pub live: Option<(u64, u64)>,
@@ -38,6 +42,7 @@ pub(in crate::wal) fn encode<'a>(
         let flag = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
         let live = group.live();
         let flags = flag(group.pinned_segment.is_some(), DAMAGED)
+            | flag(group.pinned_segment.is_some() && group.is_end_known, END_KNOWN)
             | flag(group.purged.is_some(), PURGED)
             | flag(live.is_some(), LIVE)
             | flag(group.vote.is_some(), VOTE)
@@ -93,6 +98,7 @@ fn parse_group(bytes: &mut &[u8]) -> Option<GroupCheckpoint> {
         group,
         sequence,
         damaged: flags & DAMAGED != 0,
+        is_end_known: flags & (DAMAGED | END_KNOWN) != DAMAGED,
         purged: purge_meta.map(|meta| (purged, meta)),
         live,
         vote,

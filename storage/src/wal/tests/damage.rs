@@ -79,19 +79,100 @@ fn damage_in_the_middle_stops_only_its_group() {
 }
 
 #[test]
-fn a_stopped_group_stays_stopped_after_its_damage_is_repaired() {
-    let (disk, _) = two_groups();
-    let path = segments(&disk)[1].clone();
-    let (offset, group) = records(&disk, &path)[0];
-    disk.flip_bit(&path, offset + 60, 2).unwrap();
+fn stopped_groups_continue_once_their_file_is_back() {
+    for (nth, is_removed) in [(0, true), (2, true), (1, false)] {
+        let (disk, _) = two_groups();
+        let path = segments(&disk)[nth].clone();
+        let (intact, (offset, _)) = (disk.files()[&path].clone(), records(&disk, &path)[0]);
+        if is_removed { disk.remove(&path) } else { disk.flip_bit(&path, offset + 60, 2) }.unwrap();
+        for index in 1..=2 {
+            let mut opened = open(&disk);
+            assert!([1, 2].iter().any(|group| opened.wal.state(*group).is_err()));
+            opened.append_now(3, entries(index, index, 3_000)).unwrap();
+        }
+        disk.put(&path, &intact);
+        for last in 12..14 {
+            let mut opened = open(&disk);
+            assert_eq!(opened.recovered.damage, []);
+            for group in [1, 2] {
+                assert_eq!(opened.wal.read(group, 0..100).unwrap(), entries(1, last, 300));
+                opened.append_now(group, entries(last + 1, last + 1, 300)).unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn deleting_a_damaged_file_does_not_mend_its_groups() {
+    let (disk, _, path) = last_segment();
+    disk.flip_bit(&path, records(&disk, &path)[1].0 + 5, 0).unwrap();
     drop(open(&disk));
-    disk.flip_bit(&path, offset + 60, 2).unwrap();
-    let opened = open(&disk);
-    assert!(
-        matches!(opened.wal.state(group), Err(StorageError::Damaged { .. })),
-        "it may have missed requests meanwhile"
-    );
-    opened.wal.state(3 - group).unwrap();
+    disk.remove(&path).unwrap();
+    open(&disk).wal.state(2).expect_err("its only record is lost");
+}
+
+#[test]
+fn a_short_copy_of_the_last_segment_mends_nothing() {
+    let (disk, _) = two_groups();
+    let path = segments(&disk).pop().unwrap();
+    let short = disk.files()[&path][..records(&disk, &path)[0].0 as usize].to_vec();
+    disk.truncate(&path, 0).unwrap();
+    drop(open(&disk));
+    disk.put(&path, &short);
+    assert!(check_remains(&disk) > 0 && open(&disk).wal.state(2).is_err());
+}
+
+#[test]
+fn a_log_without_its_newest_segments_is_refused_without_changes() {
+    let (disk, _) = two_groups();
+    let (whole, paths) = (disk.files(), segments(&disk));
+    assert_eq!(whole.len(), paths.len() + 1, "one marker");
+    for path in paths.iter().rev() {
+        disk.remove(path).unwrap();
+        let before = disk.files();
+        is_damaged(try_open(&disk).map(drop), paths.last().unwrap(), 0);
+        assert_eq!(disk.files(), before);
+    }
+    whole.iter().for_each(|(path, bytes)| disk.put(path, bytes));
+    assert_eq!(open(&disk).wal.read(2, 0..100).unwrap(), entries(1, 12, 300));
+}
+
+/// Checks what is left of [`two_groups`], before and after a start. Returns the entries lost.
+fn check_remains(disk: &SimDisk) -> usize {
+    let look = || {
+        let (remains, mut lost) = (LogRemains::read(disk, Path::new(DIR)).unwrap(), 0);
+        for (group, first) in (1..=12).flat_map(|first| [(1, first), (2, first)]) {
+            let ((left, is_whole), all) = (remains.entries(group, first), entries(first, 12, 300));
+            assert!(all.starts_with(&left) && (left == all || !is_whole), "{left:?}");
+            lost += usize::from(left.is_empty());
+        }
+        lost
+    };
+    let lost = look();
+    drop(try_open(disk));
+    assert_eq!(look(), lost);
+    lost
+}
+
+#[test]
+fn the_remains_of_a_log_lack_only_what_is_damaged_and_never_pass_for_whole_then() {
+    let (whole, mut opened) = two_groups();
+    opened.writer.mark();
+    let remains = LogRemains::read(&whole, Path::new(DIR)).unwrap();
+    assert!(remains.is_intact() && remains.entries(1, 5) == (entries(5, 12, 300), true));
+    assert!(remains.entries(1, 13).1 && !remains.entries(1, 14).1, "older than its snapshot");
+    for path in segments(&whole) {
+        for offset in (0..whole.len(&path).unwrap()).step_by(29) {
+            let disk = whole.fork();
+            disk.flip_bit(&path, offset, 3).unwrap();
+            assert!(check_remains(&disk) <= 1, "{} at {offset}", path.display());
+        }
+        let inside = records(&whole, &path).iter().filter(|record| record.1 != 3).count();
+        let (removed, emptied) = (whole.fork(), whole.fork());
+        removed.remove(&path).unwrap();
+        emptied.truncate(&path, 0).unwrap();
+        assert_eq!([check_remains(&removed), check_remains(&emptied)], [inside; 2]);
+    }
 }
 
 #[test]

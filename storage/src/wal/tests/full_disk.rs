@@ -26,7 +26,7 @@ fn writes_continue_wherever_the_disk_was_full() {
         // Room comes in such small steps that most writes fail several times.
         opened.writer.room.pause = Some(Box::new(move || {
             assert!(wal.waits_for_room());
-            let is_new = full.files().keys().any(|path| path.extension().unwrap() == "tmp");
+            let is_new = full.files().keys().any(|path| path.extension() == Some("tmp".as_ref()));
             count.fetch_add(u64::from(is_new), Ordering::Relaxed);
             leave_room(&full, 37 + seed * 11);
             true

@@ -1,0 +1,33 @@
+//! The marker of the newest segment: an empty file with its number in the name. Without it, a log
+//! that has lost its last segments would look complete.
+//!
+//! The marker is only a lower bound. It is made after the segment is durable and needs no sync of
+//! its own, and older builds leave it where it is. Its name sorts before the segments, and `rm *`
+//! spares it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::disk::Disk;
+
+const PREFIX: &str = ".newest-";
+
+fn marked(name: &str) -> Option<u64> {
+    name.strip_prefix(PREFIX)?.parse().ok()
+}
+
+/// Moves the marker to a segment.
+pub(super) fn mark(disk: &dyn Disk, dir: &Path, segment: u64) -> io::Result<()> {
+    let path = dir.join(format!("{PREFIX}{segment}"));
+    match disk.list(dir)?.iter().find(|name| marked(name).is_some()) {
+        _ if disk.exists(&path) => Ok(()),
+        Some(older) => disk.rename(&dir.join(older), &path),
+        None => disk.create(&path).map(drop),
+    }
+}
+
+/// The path of the newest segment, if the `names` in a directory show that it is missing.
+pub(in crate::wal) fn missing(dir: &Path, names: &[String]) -> Option<PathBuf> {
+    let newest = names.iter().filter_map(|name| marked(name)).max()?;
+    (super::numbers(names).last() < Some(&newest)).then(|| super::path(dir, newest))
+}
