@@ -119,6 +119,24 @@ enum Source {
     File(Arc<KeptFile>),
 }
 
+impl Source {
+    /// Passes its parts to `each`. A history file has none.
+    fn parts(
+        &self,
+        each: &mut dyn FnMut(&RawPart) -> Result<(), ScanStopped>,
+    ) -> Result<(), ScanStopped> {
+        match self {
+            Self::Part(part) => each(part),
+            Self::Stretch(file, stretch) => {
+                let bytes = file.content.as_ref().and_then(|content| stretch.of(content));
+                let mut parts = stretch.parts(bytes.ok_or(ScanStopped::History)?);
+                parts.try_for_each(|part| each(&part.ok_or(ScanStopped::History)?))
+            }
+            Self::File(_) => Ok(()),
+        }
+    }
+}
+
 /// The data that may contain events of a time range. It stays readable while the shard continues to
 /// change.
 pub struct PinnedRaw {
@@ -287,20 +305,7 @@ impl PinnedRaw {
             each(part)
         };
         for (.., source) in self.sources(asked).map_err(|_| ScanStopped::History)? {
-            match source {
-                Source::Part(part) => read_part(&part)?,
-                Source::Stretch(file, stretch) => {
-                    let bytes = file
-                        .content
-                        .as_ref()
-                        .and_then(|content| stretch.of(content))
-                        .ok_or(ScanStopped::History)?;
-                    stretch
-                        .parts(bytes)
-                        .try_for_each(|part| read_part(&part.ok_or(ScanStopped::History)?))?;
-                }
-                Source::File(_) => {}
-            }
+            source.parts(&mut read_part)?;
         }
         Ok(())
     }

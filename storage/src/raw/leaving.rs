@@ -156,6 +156,15 @@ impl LeavingRaw {
         Ok(())
     }
 
+    /// Keeps the older half of the selection, which may end within a batch. Returns `false` if only
+    /// one event is left.
+    pub fn halve(&mut self) -> bool {
+        let first = self.files.first().map_or(0, |file| file.entry.first).max(self.first);
+        let half = self.below.saturating_sub(first) / 2;
+        self.below -= half;
+        half > 0
+    }
+
     /// Limits the selection to one file.
     pub(crate) fn of_oldest_file(mut self) -> Self {
         self.files.truncate(1);

@@ -1,6 +1,8 @@
 //! A `RawPart` is one batch of events, stored as it arrived, with the positions of the duplicates
 //! in it, which readers skip.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use tallymesh_protocol::event::batch::{ArchivedShardBatch, check_but_keys, raw_section};
 use tallymesh_protocol::event::raw::{RawRow, RawSection, RawText};
@@ -55,6 +57,15 @@ impl RawPart {
 
     pub fn bytes(&self) -> u64 {
         self.batch.len() as u64 + 4 * self.skipped.len() as u64
+    }
+
+    /// The latest event time within a range. Nothing is decompressed for it.
+    ///
+    /// # Errors
+    /// [`ScanStopped::History`] if the batch is damaged.
+    pub fn newest_within(&self, times: &RangeInclusive<i64>) -> Result<Option<i64>, ScanStopped> {
+        let batch = check_but_keys(&self.batch).map_err(|_| ScanStopped::History)?;
+        Ok(batch.times.iter().map(|time| time.to_native()).filter(|ms| times.contains(ms)).max())
     }
 
     /// Size of the decompressed events, in bytes.

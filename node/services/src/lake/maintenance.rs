@@ -19,7 +19,7 @@ mod rewrite_events;
 mod rewrite_windows;
 mod turn;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -107,6 +107,8 @@ pub struct Maintenance {
     busy_rounds: Mutex<HashMap<ShardId, u32>>,
     /// Names of files of raw events that are small on disk, but too large in memory to be merged.
     too_large: Mutex<BTreeSet<String>>,
+    /// Why the last move of a shard's raw events failed.
+    failed_moves: Mutex<BTreeMap<ShardId, String>>,
     schedule: RewriteSchedule,
     /// As of the last [`History::review_maintenance`].
     warnings: Mutex<Vec<String>>,
@@ -337,7 +339,7 @@ impl History {
         let waiting = led.iter().map(|status| status.history.files_to_rewrite()).sum();
         let has_room = waiting == 0 || router.local().has_room_for(MOVE_BYTES_MAX);
         let stuck = self.maintenance.urgent.warning(waiting, has_room);
-        let warnings = [stuck, self.backlog(&led), self.excess(&led)];
+        let warnings = [stuck, self.failed_moves(&shards), self.backlog(&led), self.excess(&led)];
         *self.maintenance.warnings.lock() = warnings.into_iter().flatten().collect();
     }
 

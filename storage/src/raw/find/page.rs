@@ -1,7 +1,7 @@
 //! Fills one page of events, newest first. The search pauses at a file that has to be fetched, and
 //! continues there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use tallymesh_protocol::query::events::{
     EventMatcher, EventRecord, FoundEvent, FoundEvents, PAGE_BYTES_MAX, SCAN_BYTES_MAX,
@@ -12,11 +12,22 @@ use super::{FindStopped, Looked, PinnedRaw, RawOpener, Source};
 use crate::raw::RawEvent;
 use crate::windows::ScanStopped;
 
-/// Maximum number of bytes read by a search that has no events to return yet. This happens if
-/// events did not arrive in time order, because any file may then contain the newest ones.
-const STUCK_BYTES_MAX: u64 = 16 * SCAN_BYTES_MAX;
+/// Maximum number of bytes that a page reads from sources that also have newer events than it. With
+/// late events there are many, and each page has to read them again. So they do not count towards
+/// [`SCAN_BYTES_MAX`], or the pages would hardly advance.
+const OVERLAP_BYTES_MAX: u64 = 16 * SCAN_BYTES_MAX;
 /// Maximum number of files that a search requests at once.
 const FETCHED_FILES_MAX: usize = 8;
+
+/// A source that a search has yet to read.
+struct Unread {
+    source: Source,
+    /// An upper bound on the times of its events that belong on this page or a later one.
+    newest_ms: i64,
+    bytes: u64,
+    /// Whether it reaches the beginning of the page.
+    overlaps: bool,
+}
 
 /// How far a search has come. It belongs to one [`PinnedRaw`] and one query.
 #[derive(Default)]
@@ -27,18 +38,22 @@ pub struct SearchProgress {
     /// Position (time and event number) before which there may be more events that are not in
     /// `found`.
     rest: Option<(i64, u64)>,
-    sources_read: usize,
-    /// How many of those were history files.
+    /// Newest first. Empty before the search has begun.
+    unread: VecDeque<Unread>,
     files_read: usize,
+    /// The part of `scanned_bytes` that came from overlapping sources.
+    overlap_bytes: u64,
     scanned_bytes: u64,
 }
 
 impl SearchProgress {
-    /// Lists the files to fetch, given the sources from the missing one on. Most pages are filled
-    /// by one file, so there are only more when several have not sufficed.
-    fn missing(&self, unread: &[(i64, u64, Source)], bytes_max: u64) -> FindStopped {
-        let (mut files, mut total) = (Vec::new(), self.scanned_bytes);
-        for (_, bytes, source) in unread.iter().take(self.files_read.clamp(1, FETCHED_FILES_MAX)) {
+    /// Lists the files to fetch, within `bytes_max`. Most pages are filled by one file, so there are
+    /// only more when several have not sufficed.
+    fn missing(&self, bytes_max: u64) -> FindStopped {
+        let (mut files, mut total) = (Vec::new(), 0);
+        for Unread { bytes, source, .. } in
+            self.unread.iter().take(self.files_read.clamp(1, FETCHED_FILES_MAX))
+        {
             total += bytes;
             if let Source::File(kept) = source
                 && (files.is_empty() || total <= bytes_max)
@@ -110,6 +125,31 @@ impl Page<'_> {
 }
 
 impl PinnedRaw {
+    /// Lists the sources of a page. One late event makes a batch span all the time since, so those
+    /// that overlap the page are ordered by the times that they really have.
+    fn unread(
+        &self,
+        page: &Page<'_>,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<VecDeque<Unread>, FindStopped> {
+        let (times, mut unread) = (page.asked.from_ms..=page.asked.before.time_ms, Vec::new());
+        for (bound_ms, bytes, source) in self.sources(page.asked)? {
+            let (overlaps, mut newest_ms) = (!page.would_advance(bound_ms), None);
+            if !overlaps || matches!(source, Source::File(_)) {
+                newest_ms = Some(bound_ms);
+            } else if should_stop() {
+                return Err(FindStopped::Cancelled);
+            } else {
+                source.parts(&mut |part| {
+                    part.newest_within(&times).map(|its_ms| newest_ms = newest_ms.max(its_ms))
+                })?;
+            }
+            unread.extend(newest_ms.map(|newest_ms| Unread { source, newest_ms, bytes, overlaps }));
+        }
+        unread.sort_by_key(|source| std::cmp::Reverse(source.newest_ms));
+        Ok(unread.into())
+    }
+
     /// Finds the next page of matching events, newest first.
     ///
     /// # Errors
@@ -130,12 +170,11 @@ impl PinnedRaw {
         };
         // This matcher checks only names, so it needs no mutable access.
         let names = EventMatcher::new(asked);
-        let sources = self.sources(asked)?;
-        for (at, (newest_ms, bytes, source)) in
-            sources.iter().enumerate().skip(page.progress.sources_read)
-        {
-            let (newest_ms, bytes, scanned_bytes) =
-                (*newest_ms, *bytes, page.progress.scanned_bytes);
+        if page.progress.unread.is_empty() {
+            page.progress.unread = self.unread(&page, should_stop)?;
+        }
+        while let Some(next) = page.progress.unread.pop_front() {
+            let Unread { newest_ms, bytes, overlaps, .. } = next;
             // Everything in this source, and in all later ones, comes after the end of the page.
             let is_behind = page.is_full()
                 && page
@@ -143,10 +182,12 @@ impl PinnedRaw {
                     .found
                     .first_key_value()
                     .is_some_and(|((last_ms, _), _)| newest_ms < *last_ms);
-            // If stopping here would not advance the search, read further.
-            let bytes_max =
-                if page.would_advance(newest_ms) { SCAN_BYTES_MAX } else { STUCK_BYTES_MAX };
-            if is_behind || (scanned_bytes > 0 && scanned_bytes + bytes > bytes_max) {
+            let SearchProgress { scanned_bytes, overlap_bytes, .. } = *page.progress;
+            let (used_bytes, bytes_max) = match overlaps {
+                true => (overlap_bytes, OVERLAP_BYTES_MAX),
+                false => (scanned_bytes - overlap_bytes, SCAN_BYTES_MAX),
+            };
+            if is_behind || (used_bytes > 0 && used_bytes + bytes > bytes_max) {
                 page.stop_at(newest_ms);
                 break;
             }
@@ -154,26 +195,15 @@ impl PinnedRaw {
                 return Err(FindStopped::Cancelled);
             }
             let mut unpacked_bytes = 0;
-            match source {
-                Source::Part(part) => {
-                    unpacked_bytes = self.part(part, &names, &mut |event| page.take(event))?
-                }
-                Source::Stretch(file, stretch) => {
-                    let bytes = file
-                        .content
-                        .as_ref()
-                        .and_then(|content| stretch.of(content))
-                        .ok_or(FindStopped::Damaged)?;
-                    for part in stretch.parts(bytes) {
-                        unpacked_bytes +=
-                            self.part(&part.ok_or(FindStopped::Damaged)?, &names, &mut |event| {
-                                page.take(event)
-                            })?;
-                    }
-                }
+            match &next.source {
+                Source::Part(_) | Source::Stretch(..) => next.source.parts(&mut |part| {
+                    let read = self.part(part, &names, &mut |event| page.take(event));
+                    read.map(|bytes| unpacked_bytes += bytes)
+                })?,
                 Source::File(kept) => {
                     let Some(file) = open(kept) else {
-                        return Err(page.progress.missing(&sources[at..], bytes_max));
+                        page.progress.unread.push_front(next);
+                        return Err(page.progress.missing(bytes_max.saturating_sub(used_bytes)));
                     };
                     page.progress.files_read += 1;
                     let times = asked.from_ms..asked.before.time_ms.saturating_add(1);
@@ -187,7 +217,7 @@ impl PinnedRaw {
                 }
             }
             page.progress.scanned_bytes += unpacked_bytes.max(bytes);
-            page.progress.sources_read += 1;
+            page.progress.overlap_bytes += if overlaps { unpacked_bytes.max(bytes) } else { 0 };
         }
         let SearchProgress { found, rest, scanned_bytes, files_read, .. } =
             std::mem::take(page.progress);

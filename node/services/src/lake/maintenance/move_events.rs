@@ -4,7 +4,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_lake::events::columns::{Typing, Wanted};
 use tallymesh_lake::events::write_events;
 use tallymesh_lake::windows::write::Written;
-use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile};
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_replica::ShardStatus;
@@ -13,9 +13,8 @@ use tallymesh_storage::raw::LeavingRaw;
 use super::{Check, due_times};
 use crate::lake::{History, apply, columns, look};
 
-/// Maximum amount of in-memory data to write at once, in bytes. The second limit applies if the
-/// files would be too large for a log entry.
-const UNPACKED_BYTES_MAX: [u64; 2] = [64 << 20, 8 << 20];
+/// Maximum amount of in-memory data to write at once, in bytes.
+const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 /// Raw events beyond `lake.raw` from which `/health` warns, in bytes. Less than that is usual: they
 /// only leave after a snapshot, and a file at a time.
 const BACKLOG_BYTES_MIN: u64 = 1 << 30;
@@ -40,16 +39,19 @@ fn write(
     mut typing: Typing,
     own: Option<&OwnRetention>,
 ) -> Result<(Vec<Written>, LeavingRaw, Wanted), String> {
-    let mut written = Vec::new();
-    for bytes_max in UNPACKED_BYTES_MAX {
-        leaving.at_most(bytes_max).map_err(|error| error.to_string())?;
-        written = write_events(&leaving, shard, &mut typing).map_err(|error| error.to_string())?;
-        if written.iter().map(|written| written.file.bytes).sum::<u64>()
-            <= ENTRY_FILES_BYTES_MAX as u64
-        {
-            break;
+    leaving.at_most(UNPACKED_BYTES_MAX).map_err(|error| error.to_string())?;
+    let mut written = loop {
+        let written =
+            write_events(&leaving, shard, &mut typing).map_err(|error| error.to_string())?;
+        let bytes: usize = written.iter().map(|written| written.bytes.len()).sum();
+        if bytes <= ENTRY_FILES_BYTES_MAX {
+            break written;
         }
-    }
+        // Even one batch can be too much, since each of its months gets a file with all columns.
+        if !leaving.halve() {
+            return Err(format!("one event takes {bytes} bytes, more than a log entry holds"));
+        }
+    };
     if let Some(own) = own {
         written.iter_mut().for_each(|written| due_times::mark(written, own));
     }
@@ -88,6 +90,18 @@ impl History {
         backlog_warning(bytes, bytes_max)
     }
 
+    /// Warns if the raw events of some of these shards cannot be written at all.
+    pub(super) fn failed_moves(&self, led: &[ShardId]) -> Option<String> {
+        let mut failed = self.maintenance.failed_moves.lock();
+        failed.retain(|shard, _| led.contains(shard));
+        let why = failed.values().next()?;
+        Some(format!(
+            "raw events of {} cannot be written as Parquet, so they stay on this disk, deleted \
+             ones too ({why}): `tallymesh audit` finds damaged files",
+            named_shards(&Vec::from_iter(failed.keys().map(|shard| shard.0)))
+        ))
+    }
+
     /// Moves the oldest raw events of a shard to files, if that is due. Returns whether it did.
     pub(in crate::lake) async fn offload_raw_events(
         &self,
@@ -102,7 +116,10 @@ impl History {
         }
         let bytes_max = self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max());
         let leaving = look(router, shard, move |state| state.leaving_raw(bytes_max)).await;
-        let Some(leaving) = leaving.flatten() else { return false };
+        let Some(leaving) = leaving.flatten() else {
+            self.maintenance.failed_moves.lock().remove(&shard);
+            return false;
+        };
         self.write_raw_events(router, shard, leaving, now_ms).await
     }
 
@@ -114,23 +131,18 @@ impl History {
         leaving: LeavingRaw,
         now_ms: i64,
     ) -> bool {
-        let (written, leaving) = match write_with_columns(router, leaving, shard).await {
-            Some(Ok(written)) => written,
-            Some(Err(error)) => {
+        let written = write_with_columns(router, leaving, shard).await;
+        let (written, leaving) = match written.unwrap_or_else(|| Err("a panic".to_owned())) {
+            Ok(written) => written,
+            Err(error) => {
                 tracing::error!(%shard, error, "cannot move raw events to files: writing failed");
                 self.maintenance.pause(shard, Check::MoveEvents, now_ms);
+                self.maintenance.failed_moves.lock().insert(shard, error);
                 return false;
             }
-            None => return false,
         };
+        self.maintenance.failed_moves.lock().remove(&shard);
         let bytes: u64 = written.iter().map(|written| written.file.bytes).sum();
-        if bytes > ENTRY_FILES_BYTES_MAX as u64 {
-            tracing::error!(
-                %shard, bytes, "cannot move raw events to files: the files would be too large"
-            );
-            self.maintenance.pause(shard, Check::MoveEvents, now_ms);
-            return false;
-        }
         let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
             written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();
         let events: u64 = files.iter().map(|file| file.events).sum();
