@@ -8,4 +8,4 @@ pub mod admission;
 mod router;
 pub mod tail;
 
-pub use router::{Agreed, CapturedShard, RequestNumber, Restoring, ShardRouter};
+pub use router::{Agreed, CapturedShard, RequestNumber, Restoring, Salvage, ShardRouter};

@@ -31,6 +31,7 @@ pub use agreed::Agreed;
 pub use append::RequestNumber;
 pub use backup::capture::CapturedShard;
 pub use backup::restore::Restoring;
+pub use lifecycle::salvage::Salvage;
 
 use agreed::AgreedCache;
 use append::RequestNumbers;

@@ -10,6 +10,7 @@ mod consume;
 mod consume;
 mod demo;
 mod restore;
+mod salvage;
 mod serve;
 
 use std::process::ExitCode;
@@ -94,6 +95,8 @@ enum Command {
     Backup(Box<backup::BackupArgs>),
     /// Restore a backup as a new cluster.
     Restore(Box<restore::RestoreArgs>),
+    /// Let a single node continue with what is left of its damaged files.
+    Salvage(salvage::SalvageArgs),
     /// Manage the tables in ClickHouse.
     #[command(name = "clickhouse")]
     ClickHouse(clickhouse::ClickHouseArgs),
@@ -161,6 +164,7 @@ pub fn run(cli: Cli) -> ExitCode {
             Command::Audit(args) => audit::run(*args).await,
             Command::Backup(args) => backup::run(*args).await,
             Command::Restore(args) => restore::run(*args).await,
+            Command::Salvage(args) => salvage::run(args).await,
             Command::ClickHouse(args) => clickhouse::run(args).await,
             Command::Keys(args) => keys::run(args).await,
             Command::Tenants(args) => keys::tenants::run(args).await,

@@ -26,6 +26,7 @@ mod http {
         mod health;
         mod ops;
         mod replays;
+        mod salvage;
         mod settings;
     }
 

@@ -38,6 +38,8 @@ pub use actors::SHARDS;
 pub use cluster_context::ClusterContext;
 pub use health::{LOG_WAITS_FOR_ROOM, disk_hangs_for};
 pub use history::{HistoryReader, HistoryStatus, OtherCopies, Unread};
+pub use lifecycle::rebuild::Rebuild;
+pub use lifecycle::salvage::{SalvagedLog, SalvagedShard};
 pub use lifecycle::{RemovedReplicas, save_now};
 pub use open::{ReplicaContext, log_dir};
 pub use problems::{timed_out, unavailable};

@@ -71,6 +71,10 @@ fn options(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: &Path, shards: u16) 
 
 /// Builds a batch with one event for each number. The same number always gives the same event.
 fn batch(events: impl IntoIterator<Item = u64>) -> Bytes {
+    batch_of_version(1, events)
+}
+
+fn batch_of_version(definitions_version: u64, events: impl IntoIterator<Item = u64>) -> Bytes {
     let mut key = Vec::new();
     encode_key(&mut key, MetricKind::Default, DEFAULT_TENANT, EVENT, [Some("web"), None, None]);
     let home = key_hash(&key);
@@ -78,7 +82,7 @@ fn batch(events: impl IntoIterator<Item = u64>) -> Bytes {
         events.into_iter().map(|n| event_hash(home, format!("e{n}").as_bytes())).collect();
     let n = ids.len();
     let batch = ShardBatch {
-        definitions_version: 1,
+        definitions_version,
         routing_version: 0,
         key_hashes: vec![home],
         key_ends: vec![key.len() as u32],

@@ -204,6 +204,7 @@ fn victims(load: &Load, step: &Step) -> BTreeSet<usize> {
         | Kind::Restart
         | Kind::Wipe
         | Kind::Drain
+        | Kind::DamageSnapshots
         | Kind::SetBack => BTreeSet::from([step.target]),
     }
 }
@@ -272,6 +273,16 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
             }
         }
         Kind::Move => move_shard(load, step).await?,
+        Kind::DamageSnapshots => {
+            let node = &fleet.nodes[step.target];
+            node.kill().await?;
+            load.pause(step.lasts).await;
+            // An older build may not rebuild them.
+            if !node.is_old() {
+                node.damage_snapshots()?;
+            }
+            node.start().await?;
+        }
         Kind::Damage => {
             for &victim in victims {
                 fleet.nodes[victim].kill().await?;

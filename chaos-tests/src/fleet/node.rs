@@ -295,6 +295,17 @@ impl Node {
         Ok(files.len())
     }
 
+    /// Overwrites the manifests of all replicas of a node that is down, so that none of them opens.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn damage_snapshots(&self) -> Result<()> {
+        for shard in std::fs::read_dir(self.data_dir.join("shards"))? {
+            std::fs::write(shard?.path().join("snapshot"), "damaged")?;
+        }
+        Ok(())
+    }
+
     fn kept_disk(&self) -> PathBuf {
         self.data_dir.with_extension("older")
     }

@@ -85,12 +85,13 @@ pub struct ChaosArgs {
     )]
     nodes: u8,
     /// Kinds of faults, comma-separated: kill-leader, kill, kill-all, kill-majority, pause,
-    /// isolate, one-way, non-transitive, slow, restart, rolling, wipe, drain, set-back and
-    /// set-back-all (roll disks back by a few seconds), kill-minority and isolate-minority (with
-    /// five nodes or more), move (with more nodes than replicas); with --store also store-errors
-    /// (500, 503, 409, 412), store-slow, store-lost-answers, store-denied (credentials),
-    /// store-away, damage (flipped bits in files); with --small-disks also disk-full; with
-    /// --upgrade-from also upgrade [default: all that the cluster is large enough for]
+    /// isolate, one-way, non-transitive, slow, restart, rolling, wipe, drain, damage-snapshots,
+    /// set-back and set-back-all (roll disks back by a few seconds), kill-minority and
+    /// isolate-minority (with five nodes or more), move (with more nodes than replicas); with
+    /// --store also store-errors (500, 503, 409, 412), store-slow, store-lost-answers, store-denied
+    /// (credentials), store-away, damage (flipped bits in files); with --small-disks also
+    /// disk-full; with --upgrade-from also upgrade [default: all that the cluster is large enough
+    /// for]
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     faults: Vec<Kind>,
     /// Do not inject faults, so that any failure is spontaneous

@@ -279,6 +279,18 @@ impl ShardState {
         Ok(Some((state, meta.to_vec())))
     }
 
+    /// Loads a snapshot only to look at it. Unlike [`Self::open`], this deletes no files.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn peek(
+        files: &ShardFiles,
+        manifest: &[u8],
+        options: ShardOptions,
+    ) -> Result<Self, StorageError> {
+        Self::load(&Manifest::read(files, manifest)?.0, files, options)
+    }
+
     /// The files of another replica's snapshot that name further files, and so are fetched first.
     ///
     /// # Errors

@@ -85,6 +85,8 @@ impl MetaGroup {
         let (durable, durable_index) = DurableIndex::new(None);
         let machine = MetaMachine::open(disk, dir, blocking, stop.clone(), durable)
             .map_err(|e| e.to_string())?;
+        let purged = wal.state(META.0).ok().and_then(|log| log.purged);
+        machine.check_reaches(purged.map(|(index, _)| index))?;
         Self::start(me, false, machine, wal, durable_index, stop, network).await
     }
 
@@ -104,9 +106,7 @@ impl MetaGroup {
         let machine = MetaMachine::open(disk, dir, blocking, stop.clone(), durable)
             .map_err(|e| e.to_string())?;
         let purged = wal.state(META.0).ok().and_then(|log| log.purged);
-        if purged.is_some_and(|(index, _)| index > machine.applied_index()) {
-            return Err("metadata.json is missing or older than the log: put it back".to_owned());
-        }
+        machine.check_reaches(purged.map(|(index, _)| index))?;
         let this = Self::start(number, true, machine, wal, durable_index, stop, Alone).await?;
         let opened = this.lead_alone(me, first_command).await;
         if opened.is_err() {

@@ -15,6 +15,7 @@ use tallymesh_peer::bulk::{BulkError, BulkSource};
 use tallymesh_peer::{NodeId, Peers};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::LocalShards;
+use tallymesh_replica::local::Rebuild;
 use tallymesh_replica::raft::peers::{NotFetched, SnapshotFetch};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
@@ -82,7 +83,7 @@ pub struct PeerFiles {
 /// Blocking disk work holds a clone, because that work continues when the future that started it is
 /// dropped.
 pub struct DirectoryLock {
-    _held: Option<OwnedMutexGuard<()>>,
+    _held: Option<Arc<OwnedMutexGuard<()>>>,
     shard: ShardId,
     arriving: Arc<Mutex<BTreeMap<ShardId, SnapshotProgress>>>,
 }
@@ -108,23 +109,27 @@ impl PeerFiles {
         self.arriving.lock().clone()
     }
 
-    async fn lock(&self, shard: ShardId) -> Arc<DirectoryLock> {
-        Arc::new(DirectoryLock {
-            _held: self.local.lock_directory(shard).await,
-            shard,
-            arriving: self.arriving.clone(),
-        })
+    fn lock(&self, shard: ShardId, held: Option<Arc<OwnedMutexGuard<()>>>) -> Arc<DirectoryLock> {
+        Arc::new(DirectoryLock { _held: held, shard, arriving: self.arriving.clone() })
+    }
+
+    /// Fetches the files that a damaged replica lacks, or has only damaged.
+    ///
+    /// # Errors
+    /// Why some are still missing.
+    pub async fn fetch_for(&self, rebuild: &Rebuild, from: NodeId) -> Result<(), NotFetched> {
+        let lock = self.lock(rebuild.shard, Some(rebuild.directory.clone()));
+        self.verify_local_files(rebuild.shard);
+        self.fetch_all(from, lock, rebuild.files.clone(), rebuild.manifest.clone()).await
     }
 
     async fn fetch_all(
         &self,
         from: NodeId,
-        shard: ShardId,
+        lock: Arc<DirectoryLock>,
+        files: ShardFiles,
         manifest: Bytes,
     ) -> Result<(), NotFetched> {
-        let lock = self.lock(shard).await;
-        let replica = self.local.shard(shard).ok_or("there is no such replica here")?;
-        let files = replica.parts.snapshots.files().clone();
         let address =
             self.peers.watch().borrow().connected.get(&from).map(|hello| hello.address.clone());
         let address = address.ok_or("the node that sent the snapshot is not connected")?;
@@ -134,12 +139,20 @@ impl PeerFiles {
             Ok(files.expect_also(ShardState::lists_of(files, &theirs)?))
         });
         self.fetch_each((from, &address), &lock, &files, lists.await?).await?;
-        let is_unverified = self.unverified.lock().remove(&shard);
+        let is_unverified = self.unverified.lock().remove(&lock.shard);
         let missing = look(&lock, &files, move |files| {
             let named = ShardState::files_of(files, &manifest)?;
             if is_unverified { files.expect_whole(named) } else { files.expect(named) }
         });
-        self.fetch_each((from, &address), &lock, &files, missing.await?).await
+        let missing = missing.await?;
+        // A repair keeps the old files until it is done, and must not fill the disk for all shards.
+        let bytes: u64 = missing.iter().map(|file| file.bytes).sum();
+        if is_unverified && !self.local.has_room_for(bytes) {
+            return Err(
+                format!("the disk has no room for {} MiB more", bytes.div_ceil(1 << 20)).into()
+            );
+        }
+        self.fetch_each((from, &address), &lock, &files, missing).await
     }
 
     async fn fetch_each(
@@ -238,7 +251,9 @@ impl SnapshotFetch for PeerFiles {
                 // The manifest is the whole snapshot.
                 return Ok(());
             }
-            this.fetch_all(from, shard, manifest).await
+            let lock = this.lock(shard, this.local.lock_directory(shard).await.map(Arc::new));
+            let replica = this.local.shard(shard).ok_or("there is no such replica here")?;
+            this.fetch_all(from, lock, replica.parts.snapshots.files().clone(), manifest).await
         }
         .boxed()
     }

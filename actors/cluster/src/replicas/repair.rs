@@ -1,6 +1,8 @@
 //! Continuously compares the replicas of this node with those of other members. A replica that
 //! differs from the majority is replaced by a snapshot of a correct one. Until then it gives up
 //! leadership and does not campaign. Its log and its vote are kept.
+//!
+//! A replica that has stopped because of damaged files is rebuilt in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,6 +76,48 @@ pub async fn run_repair(cluster: Cluster, mut context: Context) {
                 repair_replica(&cluster, shard, &difference, &mut attempts, &mut context).await;
             }
         }
+        for shard in (0..cluster.local().count()).map(ShardId) {
+            if cluster.local().needs_rebuild(shard) && attempts.may_begin(shard, cluster.now()) {
+                rebuild_stopped(&cluster, shard, &mut attempts, &mut context).await;
+            }
+        }
+    }
+}
+
+/// Tries the other replicas of a shard in turn, the leader first, until one has rebuilt this one.
+async fn rebuild_stopped(
+    cluster: &Cluster,
+    shard: ShardId,
+    attempts: &mut Attempts,
+    context: &mut Context,
+) {
+    let (state, connected) = (cluster.state(), cluster.connected());
+    let leader = cluster.inner.leaders.of(shard.0, cluster.now()).map(|heard| heard.leader);
+    // All members are asked, because the placement says only where replicas should be.
+    let is_source = |member: u64| member != cluster.me() && connected.contains(&member);
+    let mut sources = Vec::from_iter(state.present().filter(|(member, _)| is_source(*member)));
+    sources.sort_by_key(|(member, _)| Some(*member) != leader);
+    let mut has_tried = false;
+    for (number, member) in sources {
+        let asked = cluster.ask(number, Ask::Snapshot { shard: shard.0 }, SNAPSHOT_TIMEOUT);
+        let Some(Ok(manifest)) = context.wait(asked).await else { continue };
+        has_tried = true;
+        let rebuilt = async {
+            let rebuild = cluster.local().begin_rebuild(shard, manifest).await?;
+            let fetched = context.wait(cluster.inner.files.fetch_for(&rebuild, member.node)).await;
+            let fetched = fetched.ok_or("the node is shutting down")?.map_err(|e| e.to_string());
+            cluster.local().finish_rebuild(rebuild, fetched, cluster.context()).await
+        };
+        let from = &member.name;
+        let Err(error) = rebuilt.await else {
+            tracing::warn!(%shard, from, "rebuilt a damaged replica: check this node's disk");
+            break;
+        };
+        tracing::error!(%shard, from, error, "could not rebuild a damaged replica; retrying");
+    }
+    // Waiting for another replica to come back costs nothing, so it causes no backoff.
+    if has_tried {
+        attempts.ended(shard, cluster.now());
     }
 }
 
@@ -281,6 +325,7 @@ impl Cluster {
         let replica = self
             .replica(shard)
             .filter(|_| !self.has_diverged(shard, self.inner.me))
+            .filter(|_| self.local().why_stopped(shard).is_none())
             .ok_or_else(|| failed("there is no such replica here"))?;
         tokio::time::timeout(wait, save_now(&*replica))
             .await

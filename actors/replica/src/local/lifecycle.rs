@@ -1,5 +1,8 @@
 //! Opens, repairs, closes and removes the replicas of this node.
 
+pub(super) mod rebuild;
+pub(super) mod salvage;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +81,8 @@ impl LocalShards {
         }
         let before = match self.slot(shard) {
             Some(Slot::Stopped(stop)) if stop.is_poisoned() || !stop.is_due() => return,
+            // Opening it would delete the files that are arriving to rebuild it.
+            Some(Slot::Stopped(_)) if self.inner.replicas.is_directory_locked(shard) => return,
             Some(Slot::Stopped(stop)) => Some(stop),
             _ => None,
         };

@@ -10,7 +10,7 @@ use tallymesh_protocol::history::ENTRY_FILES_BYTES_MAX;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
-use tallymesh_storage::shard::ShardOptions;
+use tallymesh_storage::shard::{ShardOptions, ShardState};
 use tallymesh_storage::wal::{Recovered, Wal, WalOptions};
 use tallymesh_supervision::Supervisor;
 
@@ -19,8 +19,8 @@ use super::replicas::{Member, Replica, Slot};
 use super::{LocalOptions, LocalShards};
 use crate::raft::peers::{PeerNetworks, ReplicaChannel, ReplicaServer};
 use crate::raft::{
-    AllRead, DurableIndex, LogStore, OpenReplica, OpenState, RaftReplica, SharedState,
-    SingleNodeReplica, Snapshots, StateMachine, StopReason,
+    AllRead, DurableIndex, LogId, LogStore, OpenReplica, OpenState, RaftReplica, SharedState,
+    SingleNodeReplica, SnapshotPosition, Snapshots, StateMachine, StopReason,
 };
 use crate::shard::log_clock::SharedLogClock;
 use crate::shard::{Shard, ShardParts};
@@ -128,13 +128,7 @@ impl LocalShards {
             .await?;
             Ok(ShardParts { replica: Arc::new(replica), ..parts })
         };
-        open.await.map_err(|detail: String| {
-            match self.inner.log.waits_for_room() {
-                true => stop.set_temporary(&detail),
-                false => stop.set(&detail),
-            }
-            stop
-        })
+        open.await.map_err(|detail: String| self.not_opened(stop, &detail))
     }
 
     /// Makes an opened shard available. If it failed to open, registers it as stopped, with the
@@ -185,13 +179,15 @@ impl LocalShards {
                 member: Some(Member { raft, server, behind, gave_damaged }.into()),
             })
         };
-        open.await.map_err(|detail: String| {
-            match self.inner.log.waits_for_room() {
-                true => stop.set_temporary(&detail),
-                false => stop.set(&detail),
-            }
-            stop
-        })
+        open.await.map_err(|detail: String| self.not_opened(stop, &detail))
+    }
+
+    fn not_opened(&self, stop: StopReason, why: &str) -> StopReason {
+        match self.inner.log.waits_for_room() {
+            true => stop.set_temporary(&why),
+            false => stop.set_damaged(&why),
+        }
+        stop
     }
 
     fn parts(
@@ -215,7 +211,11 @@ impl LocalShards {
         }
     }
 
-    async fn open_files(&self, id: ShardId, run: Option<u64>) -> Result<ShardFiles, String> {
+    pub(super) async fn open_files(
+        &self,
+        id: ShardId,
+        run: Option<u64>,
+    ) -> Result<ShardFiles, String> {
         let (disk, dir) = (self.options().disk.clone(), self.options().shard_dir(id));
         let open = move || match run {
             Some(run) => ShardFiles::open_for(disk, dir, run),
@@ -231,13 +231,8 @@ impl LocalShards {
         node: u64,
         stop: &StopReason,
     ) -> Result<OpenReplica, String> {
-        let LocalOptions { clock, blocking, disk, .. } = self.options();
-        // Opening the state would take the shard for a new one, and its files for leftovers.
-        let (manifest, log) = (files.manifest_path(), self.inner.log.state(id.0));
-        if !disk.exists(&manifest) && log.map_err(|e| e.to_string())?.purged.is_some() {
-            let manifest = manifest.display();
-            return Err(format!("damaged: {manifest} is missing, and the log begins after it"));
-        }
+        let LocalOptions { clock, blocking, .. } = self.options();
+        let purged = self.inner.log.state(id.0).map_err(|e| e.to_string())?.purged;
         let (durable, durable_index) = DurableIndex::new(None);
         let open = OpenState {
             files,
@@ -247,12 +242,38 @@ impl LocalShards {
             stop: stop.clone(),
             durable,
         };
-        let state =
-            blocking.run(move || StateMachine::open(open)).await?.map_err(|e| e.to_string())?;
+        let load = move || {
+            purged.map_or(Ok(()), |(index, _)| check_reaches(&open.files, index))?;
+            StateMachine::open(open)
+        };
+        let state = blocking.run(load).await?.map_err(|e| e.to_string())?;
         let log = LogStore::open(self.inner.log.clone(), id, durable_index, stop.clone())
             .map_err(|e| e.to_string())?;
         Ok(OpenReplica { node, shard: id, log, state, stop: stop.clone() })
     }
+}
+
+/// Checks that the snapshot includes all entries that were purged from the log. Opening an older
+/// state, or none, would take the newer files for leftovers and delete them.
+fn check_reaches(files: &ShardFiles, purged: u64) -> Result<(), StorageError> {
+    let what = match files.read_manifest()? {
+        None => "is missing",
+        Some(manifest) if last_entry_of(files, &manifest)?.is_some_and(|id| id.index >= purged) => {
+            return Ok(());
+        }
+        Some(_) => "is an old one",
+    };
+    let path = files.manifest_path();
+    let why = format!("damaged: {} {what}, and the log begins after it", path.display());
+    Err(StorageError::Invalid(why))
+}
+
+/// The last entry that a snapshot includes.
+pub(super) fn last_entry_of(
+    files: &ShardFiles,
+    manifest: &[u8],
+) -> Result<Option<LogId>, StorageError> {
+    Ok(SnapshotPosition::decode(&ShardState::log_meta_of(files, manifest)?)?.last_log_id)
 }
 
 /// Raft only applies entries of earlier terms after one of the current term is committed. This

@@ -125,6 +125,10 @@ impl Replicas {
             .collect()
     }
 
+    pub fn is_directory_locked(&self, shard: ShardId) -> bool {
+        self.0.get(usize::from(shard.0)).is_some_and(|entry| entry.directory.try_lock().is_err())
+    }
+
     /// Locks a shard's directory. Returns `None` if there is no such shard.
     pub async fn lock_directory(&self, shard: ShardId) -> Option<OwnedMutexGuard<()>> {
         let entry = self.0.get(usize::from(shard.0))?;

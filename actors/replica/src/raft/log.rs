@@ -2,7 +2,7 @@
 //! openraft writes to [`store`], [`end`] gives separate read-only access, and [`codec`] defines the
 //! format.
 
-pub(super) mod codec;
+pub(crate) mod codec;
 pub(super) mod end;
 pub(super) mod store;
 pub mod tombstone;

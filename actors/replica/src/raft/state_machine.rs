@@ -334,6 +334,7 @@ impl StateMachine {
         let stop = &self.snapshots.stop;
         match std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))) {
             Ok(Ok(outcome)) => return Ok(outcome),
+            Ok(Err(error @ ApplyError::Disk { .. })) => stop.set_damaged(&error),
             Ok(Err(error)) => stop.set(&error),
             // [`StopOnUnwind`] has recorded the panic. The state is not used any more.
             Err(_) => {}
@@ -560,7 +561,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
         self.install(meta, *snapshot).await.map_err(|error| {
             match error.lacks_room() {
                 true => self.snapshots.stop.set_temporary(&error),
-                false => self.snapshots.stop.set(&error),
+                false => self.snapshots.stop.set_by_storage(&error),
             }
             self.snapshots.wake_purge();
             StorageIOError::write_snapshot(Some(meta.signature()), openraft::AnyError::new(&error))
@@ -585,7 +586,7 @@ impl RaftSnapshotBuilder<ShardRaft> for StateMachine {
             return Ok(self.snapshots.keep_last_snapshot(error));
         }
         built.map_err(|error| {
-            self.snapshots.stop.set(&error);
+            self.snapshots.stop.set_by_storage(&error);
             StorageIOError::write_snapshot(None, openraft::AnyError::new(&error)).into()
         })
     }

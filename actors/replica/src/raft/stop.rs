@@ -38,12 +38,15 @@ struct Stopped {
     entry: Option<u64>,
     /// Whether the failure was in this replica, and not in the log that all shards share.
     is_own: bool,
+    /// Whether its files are at fault, so that a snapshot of another replica may mend it.
+    is_damaged: bool,
     at: Instant,
 }
 
 impl Stopped {
     fn new(why: &dyn Display, may_restart: bool) -> Self {
-        Self { why: why.to_string(), may_restart, entry: None, is_own: true, at: Instant::now() }
+        let (why, at) = (why.to_string(), Instant::now());
+        Self { why, may_restart, entry: None, is_own: true, is_damaged: false, at }
     }
 }
 
@@ -103,6 +106,11 @@ impl StopReason {
         self.note(Stopped::new(error, false));
     }
 
+    /// Like [`Self::set`], because its files cannot be read.
+    pub fn set_damaged(&self, error: &dyn Display) {
+        self.note(Stopped { is_damaged: true, ..Stopped::new(error, false) });
+    }
+
     /// Stops the replica until the next attempt: the disk has no space, but the data is intact.
     pub fn set_temporary(&self, error: &dyn Display) {
         self.note(Stopped::new(error, true));
@@ -112,7 +120,11 @@ impl StopReason {
     /// the files are as intact as after a crash.
     pub fn set_by_storage(&self, error: &StorageError) {
         let has_lost_writer = matches!(error, StorageError::WriterLost);
-        self.note(Stopped { is_own: !has_lost_writer, ..Stopped::new(error, has_lost_writer) });
+        self.note(Stopped {
+            is_own: !has_lost_writer,
+            is_damaged: error.is_damage(),
+            ..Stopped::new(error, has_lost_writer)
+        });
     }
 
     pub fn actor_panicked(&self) {
@@ -173,6 +185,11 @@ impl StopReason {
     /// Whether the replica has stopped and may be opened again.
     pub fn may_restart(&self) -> bool {
         self.stopped.get().is_some_and(|stopped| stopped.may_restart)
+    }
+
+    /// Whether the replica has stopped because its files cannot be read.
+    pub fn is_damaged(&self) -> bool {
+        self.stopped.get().is_some_and(|stopped| stopped.is_damaged)
     }
 
     /// The entry that panicked and stopped the replica.

@@ -26,6 +26,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::raft::{Blocking, StopReason};
 use tallymesh_replica::shard::ShardParts;
 use tallymesh_replica::{LocalShards, LogWriter};
+use tallymesh_storage::StorageError;
 use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_supervision::Supervisor;
 use tokio::sync::watch;
@@ -35,7 +36,7 @@ use crate::router::agreed::AgreedCache;
 use crate::router::append::RequestNumbers;
 use crate::router::read::journeys;
 use crate::router::{Inner, Owned, ShardRouter, hot, parcels};
-use checks::{check_alone, check_clock, check_definitions, check_shape};
+use checks::{LOST_LOG_ADVICE, check_alone, check_clock, check_definitions, check_shape};
 use cluster_file::ClusterFile;
 
 /// Name of the root of the supervision tree.
@@ -65,8 +66,14 @@ impl Opened {
         log_cache_bytes_max: usize,
     ) -> Result<Self, StartError> {
         let supervisor = Supervisor::start(NODE);
-        let (local, log) =
-            LocalShards::open(options.local(blocking, log_cache_bytes_max), &supervisor)?;
+        let opened = LocalShards::open(options.local(blocking, log_cache_bytes_max), &supervisor);
+        let (local, log) = opened.map_err(|error| match error {
+            StorageError::Damaged { path, .. } => StartError::Invalid(format!(
+                "{}, the newest file of the log, is missing: {LOST_LOG_ADVICE}",
+                path.display()
+            )),
+            error => error.into(),
+        })?;
         let services = NodeServices::new(supervisor, options.clock.clone());
         Ok(Self { options, log, local, services, lock })
     }

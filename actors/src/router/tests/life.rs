@@ -2,6 +2,7 @@
 //! damaged files.
 
 mod damage;
+mod salvage;
 
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::group::META;

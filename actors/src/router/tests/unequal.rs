@@ -181,6 +181,32 @@ async fn wrong_replica_may_lead_once_too_few_others_are_left_to_contradict_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn replica_with_damaged_files_is_rebuilt_even_without_a_majority() {
+    let nodes = cluster_with_events().await;
+    let (damaged, local) = (&nodes[0].1, nodes[0].1.local());
+    {
+        let _closed = local.lock_replicas().await;
+        save_now(&*damaged.replica(SHARD).expect("a replica")).await;
+        local.close_replica(SHARD).await;
+        for file in std::fs::read_dir(local.options().shard_dir(SHARD)).expect("a directory") {
+            let path = file.expect("a file").path();
+            std::fs::remove_file(&path).and_then(|()| std::fs::write(&path, "?")).expect("writes");
+        }
+        // The damaged replica misses these events.
+        let outcomes = nodes[1].0.append(vec![(SHARD, batch(100..150))], TIMEOUT).await;
+        outcomes[0].as_ref().expect("appended");
+        until("the others have them", || are_equal(&nodes[1..], 150)).await;
+        nodes[2].0.shutdown().await;
+        damaged.open_replica(SHARD).await;
+        assert!(local.needs_rebuild(SHARD));
+    }
+    until("it is rebuilt", || are_equal(&nodes[..2], 150)).await;
+    let counted = nodes[0].0.append(vec![(SHARD, batch(0..160))], TIMEOUT).await;
+    assert_eq!(counted[0].as_ref().map(|outcome| outcome.counted), Ok(10));
+    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rebuild_keeps_the_files_of_the_sender_and_the_log_of_the_receiver() {
     let nodes = cluster_of(3).await;
     let clusters = || nodes.iter().map(|(_, cluster, _)| cluster);

@@ -75,10 +75,12 @@ pub enum Kind {
     /// SIGTERM of a node that runs an older build, and a start of this one. Other faults hit the
     /// fleet while it has both builds, each of which reads the files that the other writes.
     Upgrade,
+    /// SIGKILL of a node; the manifest of each of its snapshots is then overwritten.
+    DamageSnapshots,
 }
 
 impl Kind {
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::KillLeader,
         Self::Kill,
         Self::KillAll,
@@ -105,6 +107,7 @@ impl Kind {
         Self::StoreAway,
         Self::DiskFull,
         Self::Upgrade,
+        Self::DamageSnapshots,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -135,6 +138,7 @@ impl Kind {
             Self::StoreAway => "store-away",
             Self::DiskFull => "disk-full",
             Self::Upgrade => "upgrade",
+            Self::DamageSnapshots => "damage-snapshots",
         }
     }
 
@@ -164,8 +168,12 @@ impl Kind {
             Self::Move => copies + 1,
             Self::DiskFull | Self::Upgrade => 3,
             // Without a second replica, the lost data would be gone for good.
-            Self::SetBack | Self::SetBackAll | Self::Damage if copies < 2 => usize::MAX,
-            Self::SetBack | Self::SetBackAll | Self::Damage => 2,
+            Self::SetBack | Self::SetBackAll | Self::Damage | Self::DamageSnapshots
+                if copies < 2 =>
+            {
+                usize::MAX
+            }
+            Self::SetBack | Self::SetBackAll | Self::Damage | Self::DamageSnapshots => 2,
             _ => 1,
         }
     }
@@ -193,7 +201,7 @@ impl Kind {
             }
             Self::Slow => (3.0, 10.0),
             Self::Restart | Self::Rolling | Self::Upgrade => (0.0, 0.5),
-            Self::Wipe => (0.5, 3.0),
+            Self::Wipe | Self::DamageSnapshots => (0.5, 3.0),
             Self::Drain => (0.5, 3.0),
             Self::Move => (0.0, 0.0),
             Self::SetBack | Self::SetBackAll => (1.0, 8.0),
@@ -294,6 +302,7 @@ impl fmt::Display for Step {
             Kind::Damage => {
                 write!(f, "kill n{n}, start it with a turned bit in each file of history")
             }
+            Kind::DamageSnapshots => write!(f, "kill n{n}, start it with damaged snapshots"),
             Kind::StoreErrors => write!(f, "errors of the store, for {lasts:.1} s from now"),
             Kind::StoreSlow => write!(f, "a slow store, for {lasts:.1} s from now"),
             Kind::StoreLostAnswers => {

@@ -116,13 +116,17 @@ async fn a_damaged_replica_gives_way_to_a_good_one_or_begins_empty() -> Result<(
     test.write_some(&[0, 1], 5).await?;
     let events = fleet.cluster(1).await?["shards"][0]["events"].clone();
     ensure!(events.as_u64() > Some(0), "{events}");
-    // Shard 0 has one good replica left, and shard 1 has none.
+    // Shard 0 has one good replica left, and shard 1 has none. A directory in the place of the next
+    // manifest keeps the first from simply being rebuilt.
+    let obstacles =
+        [0, 1].map(|shard| fleet.nodes[0].data_dir.join(format!("shards/{shard}/snapshot.tmp")));
     for (node, shards) in [(0, 0..2), (1, 1..2)] {
         fleet.terminate(node).await?;
         for shard in shards {
             let manifest = fleet.nodes[node].data_dir.join(format!("shards/{shard}/snapshot"));
             std::fs::write(manifest, "damaged")?;
         }
+        obstacles.iter().try_for_each(std::fs::create_dir_all)?;
         fleet.nodes[node].start().await?;
     }
     for (node, right) in [(0, json!(["elsewhere", "lost"])), (1, json!(["here", "lost"]))] {
@@ -165,6 +169,7 @@ async fn a_damaged_replica_gives_way_to_a_good_one_or_begins_empty() -> Result<(
     counted.await?;
     test.write_some(&[0, 1], 3).await?;
     // The damaged replicas are rebuilt, and their files are kept.
+    obstacles.iter().filter(|path| path.exists()).try_for_each(std::fs::remove_dir)?;
     fleet.nodes[2].wipe().await?;
     fleet.nodes[2].start().await?;
     may_lose(&test, 0, 1).await?;

@@ -17,7 +17,7 @@ use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
 pub use self::store::{
-    BACK_KEPT_MAX, all, begin, ended_lately, find, is_incomplete, remove, resume, running,
+    BACK_KEPT_MAX, all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running,
     running_by_now, update, update_as,
 };
 pub(super) use self::store::{everywhere, people_left};

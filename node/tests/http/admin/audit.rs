@@ -21,7 +21,7 @@ async fn command(url: &str) -> (i32, String) {
 }
 
 /// Flips a bit in the last log entry that contains this text.
-fn damage_log(dir: &Path, text: &str) {
+pub(super) fn damage_log(dir: &Path, text: &str) {
     let files =
         std::fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file").path());
     let newest = files

@@ -12,6 +12,8 @@ use openraft::{
     Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageIOError,
 };
 use serde::{Deserialize, Serialize};
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_replica::local::SalvagedLog;
 use tallymesh_replica::raft::{
     Blocking, Command, LogId, Membership, Peer, RaftStorageError, ShardRaft, ShardSnapshot,
     SnapshotPosition, StopReason,
@@ -19,6 +21,7 @@ use tallymesh_replica::raft::{
 use tallymesh_replica::replicator::Committed;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::disk::{Disk, replace_file};
+use tallymesh_storage::wal::LogRemains;
 use tokio::sync::watch;
 
 use crate::meta::{MetaCommand, MetaState};
@@ -147,6 +150,36 @@ impl MetaMachine {
         }
         let bytes = disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
         read(&path, &bytes).map(|file| Some(file.state))
+    }
+
+    /// Returns the state that the snapshot in a directory and the remains of the log lead to, and
+    /// the entries for it. Nothing is written.
+    ///
+    /// # Errors
+    /// The snapshot or an entry cannot be read.
+    pub fn salvage(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        remains: &LogRemains,
+        group: ShardId,
+    ) -> Result<(Arc<MetaState>, SalvagedLog), StorageError> {
+        let (stop, durable) = (StopReason::new(group), watch::Sender::new(None));
+        let machine = Self::open(disk, dir, Blocking::Threads, stop, durable)?;
+        // Old settings could delete history, and an old list of members could hide a fleet.
+        machine.check_reaches(remains.purged(group.0)).map_err(StorageError::Invalid)?;
+        let log = SalvagedLog::new(remains, group, machine.position.lock().last_log_id);
+        for entry in log.entries() {
+            machine.apply_one(entry?).map_err(StorageError::Invalid)?;
+        }
+        Ok((machine.state(), log))
+    }
+
+    /// Checks that the state includes all entries that were purged from the log.
+    pub(super) fn check_reaches(&self, purged: Option<u64>) -> Result<(), String> {
+        if purged > Some(self.applied_index()) {
+            return Err(format!("{NAME} is missing or older than the log: put it back"));
+        }
+        Ok(())
     }
 
     pub fn watch(&self) -> watch::Receiver<Arc<MetaState>> {

@@ -77,6 +77,12 @@ impl LogEnd {
             Some(here) if here != last => Err(StorageError::Invalid(format!(
                 "the snapshot ends with {last}, and the log here has {here} in its place"
             ))),
+            // openraft would take such a log for the longer one, and keep it.
+            None if self.last()?.is_some_and(|end| end.index < last.index && end > last) => {
+                Err(StorageError::Invalid(format!(
+                    "the snapshot ends with {last}, and the log here earlier, but in a later term"
+                )))
+            }
             _ => Ok(()),
         }
     }

@@ -7,11 +7,17 @@ use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use tallymesh_replica::local::log_dir;
 use tallymesh_replica::shard::ShardParts;
+use tallymesh_storage::wal::Wal;
 
 use super::cluster_file::ClusterFile;
 
 /// A start after a longer downtime than this is logged as a warning.
 const USUAL_DOWNTIME_MS_MAX: u64 = 3 * DAY_MS as u64;
+
+/// What to do if the log, or its end, is missing.
+pub const LOST_LOG_ADVICE: &str = "put it back, because it has acknowledged events. If it is lost, a \
+                                   single node can continue with `tallymesh salvage`; see \
+                                   ops/damaged-files.md";
 
 /// Checks the number of shards, and that the log exists.
 ///
@@ -38,12 +44,11 @@ pub fn check_shape(options: &NodeOptions) -> Result<(), StartError> {
         )));
     }
     let log_dir = log_dir(&options.data_dir);
-    let is_there = options.disk.list(&log_dir).is_ok_and(|files| !files.is_empty());
+    let is_there = options.disk.list(&log_dir).is_ok_and(|names| Wal::has_segments(&names));
     if !is_there {
         // A new, empty log would look like a new cluster that has lost its acknowledged events.
         return Err(StartError::Invalid(format!(
-            "{} belongs to cluster {}, but its log in {} is gone: restore it, or start with an \
-             empty directory",
+            "{} belongs to cluster {}, but its log in {} is gone: {LOST_LOG_ADVICE}",
             options.data_dir.display(),
             cluster.cluster_id,
             log_dir.display()

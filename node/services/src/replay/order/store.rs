@@ -1,7 +1,7 @@
 //! Reads and changes the documents that hold orders. Any node may change one, so every change names
 //! the version that it was made from.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
@@ -44,8 +44,13 @@ pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
 }
 
 pub(in crate::replay) fn everywhere(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
+    with_versions(state).map(|(tenant, _, order)| (tenant, order))
+}
+
+fn with_versions(state: &MetaState) -> impl Iterator<Item = (Tenant, u64, Order)> {
     state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
-        Some((tenant.clone(), serde_json::from_str(&document.newest.body).ok()?))
+        let order = serde_json::from_str(&document.newest.body).ok()?;
+        Some((tenant.clone(), document.newest.version, order))
     })
 }
 
@@ -94,18 +99,39 @@ pub fn resume(
     let was_under_way = |order: &Order| {
         order.is_running() || (has_ended_around(order, began_ms) && !ended.contains(&order.number))
     };
-    let orders = state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
-        let order: Order = serde_json::from_str(&document.newest.body).ok()?;
-        Some((tenant.clone(), document.newest.version, order))
-    });
-    let orders: Vec<(Tenant, u64, Order)> =
-        orders.filter(|(.., order)| was_under_way(order)).collect();
+    let orders = Vec::from_iter(with_versions(state).filter(|(.., order)| was_under_way(order)));
     for (tenant, version, mut order) in orders {
         (order.ended_ms, order.waits) = (None, None);
         order.shards.values_mut().for_each(|share| share.stage = Stage::Reading);
         state.apply(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?)?;
     }
     Ok(())
+}
+
+/// The commands that have shards of a single node repeat their part in the orders that they may
+/// have forgotten. `set_back` has the time that each of them goes back to, in UTC milliseconds.
+///
+/// # Errors
+/// An order cannot be encoded.
+pub fn repeat(
+    state: &MetaState,
+    set_back: &BTreeMap<u16, i64>,
+    at_ms: i64,
+) -> Result<Vec<MetaCommand>, String> {
+    let mut commands = Vec::new();
+    for (tenant, version, mut order) in with_versions(state).filter(|of| of.2.failure.is_none()) {
+        let (ended_ms, mut is_repeated) = (order.ended_ms.unwrap_or(i64::MAX), false);
+        for (shard, share) in &mut order.shards {
+            if set_back.get(shard).is_some_and(|time_ms| *time_ms <= ended_ms) {
+                (share.stage, is_repeated) = (Stage::Reading, true);
+            }
+        }
+        if is_repeated {
+            (order.ended_ms, order.waits) = (None, None);
+            commands.push(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?);
+        }
+    }
+    Ok(commands)
 }
 
 /// Whether a new metric's windows are still incomplete.

@@ -1,0 +1,140 @@
+//! `tallymesh salvage`: shows what is left of a single node's damaged files, and continues with it.
+
+use std::path::PathBuf;
+
+use serde_json::json;
+use tallymesh_actors::Salvage;
+use tallymesh_cli::CliError;
+use tallymesh_cli::output::progress::{Progress, Unit};
+use tallymesh_cli::output::{Format, Table, prompt};
+use tallymesh_node_services::node::machine::node_options;
+use tallymesh_protocol::hash::named_shards;
+use tallymesh_protocol::time::rfc3339;
+
+use crate::boot::{Machine, configured};
+use crate::config::Sources;
+use crate::replay::order;
+
+const EXAMPLES: &str = "\
+Examples:
+  Stop the node, and see what would be lost:
+    tallymesh salvage --data-dir /var/lib/tallymesh --dry-run
+
+  Continue without that:
+    tallymesh salvage --data-dir /var/lib/tallymesh
+
+Run it as the user of the node. If you still have the damaged or missing files somewhere, put them \
+back instead. Nodes of a fleet get their data from the others: see ops/damaged-files.md.";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct SalvageArgs {
+    /// Configuration file of the node
+    #[arg(long, value_name = "FILE", env = "TALLYMESH_CONFIG")]
+    config: Option<PathBuf>,
+    /// Name of the node [node.name]
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    /// Its data directory [node.data_dir]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Let shards whose snapshots are damaged or missing begin again, without their history
+    #[arg(long)]
+    give_up: bool,
+    /// Only show what would be lost
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
+    let flags = [("node.name", args.node), ("node.data_dir", args.data_dir)];
+    let flags = flags.into_iter().filter_map(|(path, value)| Some((path, value?))).collect();
+    let sources = Sources { file: args.config, flags, ..Sources::from_environment() };
+    let config = configured(&sources).map_err(|e| CliError::Usage(e.to_string()))?;
+    let (machine, mut bar) = (Machine::this_one(), None);
+    let plan = Salvage::plan(&node_options(&config, &machine), |done, all| {
+        let new = || Progress::new("reading", Some(all.into()), Unit::Events).counting("shards");
+        bar.get_or_insert_with(new).update(done.into(), done.into());
+    });
+    bar.map(Progress::finish);
+    let plan = plan.map_err(|e| CliError::Failed(e.to_string()))?;
+    if !plan.is_needed() {
+        println!(
+            "There is nothing to salvage: the log is complete, and all shards load. To check the \
+             files of history too, start the node and run `tallymesh audit`."
+        );
+        return Ok(());
+    }
+    show(&plan)?;
+    if args.dry_run {
+        return Ok(());
+    }
+    let emptied = emptied(&plan);
+    if !emptied.is_empty() && !args.give_up {
+        return Err(CliError::Failed(format!(
+            "nothing was changed: giving up {} needs --give-up",
+            named_shards(&emptied)
+        )));
+    }
+    if !args.yes {
+        let answer = prompt("The damaged files are moved aside.", "Continue? [y/N]")?;
+        if !["y", "yes"].contains(&answer.as_str()) {
+            return Err(CliError::Failed("nothing was changed".to_owned()));
+        }
+    }
+    let now_ms = machine.clock.wall_ms();
+    let cut = (0..).zip(&plan.shards).filter(|(_, shard)| !shard.log.is_whole);
+    // An empty shard has nothing that finished orders would change.
+    let set_back = cut.map(|(number, shard)| (number, shard.as_of_ms.unwrap_or(now_ms))).collect();
+    let repeated = order::repeat(&plan.state, &set_back, now_ms).map_err(CliError::Failed)?;
+    let aside = plan.run(repeated).await.map_err(|e| CliError::Failed(e.to_string()))?;
+    println!(
+        "Done: start the node. The old files are in {}, where no retention or deletion reaches \
+         their events; remove them yourself.",
+        aside.display()
+    );
+    Ok(())
+}
+
+/// The shards that lose their snapshots, and with them their history.
+fn emptied(plan: &Salvage) -> Vec<u16> {
+    let lacking = plan.lacking().into_keys();
+    lacking.filter(|shard| plan.shards[usize::from(*shard)].damage.is_some()).collect()
+}
+
+fn show(plan: &Salvage) -> Result<(), CliError> {
+    plan.damage().for_each(|damage| println!("{damage}"));
+    let mut table = Table::new(["shard", "events kept", "may lack what arrived after"]);
+    for (number, shard) in plan.shards.iter().enumerate().filter(|(_, of)| !of.log.is_whole) {
+        let since = shard.as_of_ms.map_or_else(|| "the beginning".to_owned(), rfc3339);
+        table.row(vec![json!(number), json!(shard.events), json!(since)]);
+    }
+    if table.is_empty() {
+        println!("No events are lost.");
+    } else {
+        println!();
+        table.print(Format::Table)?;
+        println!(
+            "\nAnswers about that time will say that they are incomplete, until you have sent the \
+             events again and dismissed the loss (`tallymesh cluster losses`). Deletions and \
+             replays of that time are repeated."
+        );
+    }
+    let emptied = emptied(plan);
+    if !emptied.is_empty() {
+        let shards = named_shards(&emptied);
+        println!("All history of {shards} is given up. A backup may lose less than that.");
+    }
+    if !plan.is_lossless() {
+        println!("If you export to ClickHouse, copy its tables first: the node overwrites them.");
+    }
+    if !plan.has_all_metadata() {
+        println!(
+            "Changes of keys, metrics and settings since metadata.json was written may be undone."
+        );
+    }
+    Ok(())
+}

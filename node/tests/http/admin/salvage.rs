@@ -1,0 +1,83 @@
+//! Damaged files on a single node, and `tallymesh salvage`.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tallymesh_node::config::units::ByteSize;
+
+use super::audit::damage_log;
+use crate::http::harness::{TestNode, in_time, lines};
+
+/// Returns whether the command succeeded, and all that it printed.
+fn salvage(node: &TestNode, flags: &[&str]) -> (bool, String) {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tallymesh"));
+    command.args(["salvage", "--data-dir"]).arg(node.dir().join("data")).args(flags).env_clear();
+    let output = command.output().expect("runs");
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.success(), said)
+}
+
+async fn saved_node() -> TestNode {
+    let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    node.post_ndjson(lines(0..70)).await;
+    node.save().await;
+    node
+}
+
+async fn until(node: &TestNode, path: &str, text: &str) {
+    let seen = async {
+        while !node.text(path).await.contains(text) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    in_time(text, seen).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_that_is_set_back_repeats_a_deletion_and_its_answers_tell_of_the_loss() {
+    let mut node = saved_node().await;
+    node.stop().await;
+    let files = std::fs::read_dir(node.dir().join("data/shards/0")).expect("a directory").flatten();
+    let before =
+        Vec::from_iter(files.map(|of| (of.path(), std::fs::read(of.path()).expect("reads"))));
+    node.restart_with(|_| {}).await;
+    node.post_json("/v1/events", &json!({"event": "lost_one"})).await;
+    damage_log(&node.dir().join("data/log"), "lost_one");
+    let from = node.node().app().now_ms() - 3_600_000;
+    let which = json!({"event": "page_view", "from": from.to_string(), "filter": ["user_id:u3"]});
+    assert_eq!(node.take_back("/v1/events/delete", which).await["state"], "done");
+    node.stop().await;
+    // The deletion may have led to a snapshot.
+    before.iter().for_each(|(path, bytes)| std::fs::write(path, bytes).expect("writes"));
+
+    assert!(salvage(&node, &["--dry-run"]).1.contains("may lack what arrived after"));
+    assert!(!salvage(&node, &[]).0, "nobody has confirmed it");
+    assert!(salvage(&node, &["--yes"]).1.contains("Done"));
+    node.restart_with(|_| {}).await;
+    until(&node, "/v1/events/deletions", "\"done\"").await;
+    let answer = node.get("/v1/query?metric=*&range=1h&agg=events").await.body;
+    assert_eq!(answer["data"][0]["values"]["events"], 60, "{answer}");
+    assert_eq!(answer["receipt"]["complete"], false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_raw_events_are_reported_and_a_damaged_snapshot_is_only_given_up_on_request() {
+    let mut node = saved_node().await;
+    node.stop().await;
+    let shard = node.dir().join("data/shards/0");
+    let mut files = std::fs::read_dir(&shard).expect("a directory").flatten();
+    let events = files.find(|file| file.file_name().to_string_lossy().starts_with("events-"));
+    std::fs::write(events.expect("a file").path(), "damaged").expect("writes");
+    assert!(salvage(&node, &["--yes"]).1.contains("nothing to salvage"));
+    node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
+    until(&node, "/health", "raw events of shard 0 cannot be written").await;
+    node.save().await;
+    node.stop().await;
+
+    std::fs::write(shard.join("snapshot"), "damaged").expect("writes");
+    let (is_done, said) = salvage(&node, &["--yes"]);
+    assert!(!is_done && said.contains("needs --give-up"), "{said}");
+    assert!(salvage(&node, &["--yes", "--give-up"]).0);
+    node.restart_with(|_| {}).await;
+    assert_eq!(node.post_ndjson(lines(0..70)).await.counts(), (200, 70, 0, 0));
+}
