@@ -46,10 +46,10 @@ describe("the line under a panel", () => {
     ]);
   });
 
-  it("says that nodes were lost", () => {
+  it("says that data was lost", () => {
     const { from, to } = told().receipt;
     const one = told({ complete: false, lost: { from, to } });
-    expect(line([one])).toBe("partial · nodes were lost · 16 of 16 shards · 3 ms");
+    expect(line([one])).toBe("partial · data was lost · 16 of 16 shards · 3 ms");
     expect(sentences([one, one], "UTC", false).filter((s) => s.term === "Lost")).toEqual([
       { term: "Lost", text: expect.stringMatching(/^Events from .* to .* may be missing/) },
     ]);

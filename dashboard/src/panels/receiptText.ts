@@ -43,7 +43,7 @@ const lostOf = (told: Told[]) => told.flatMap((t) => t.receipt.lost ?? []);
 export function lostInWords(lost: NonNullable<Receipt["lost"]>, tz: string): string {
   const [from, to] = [Date.parse(lost.from), moment(Date.parse(lost.to), tz)];
   const time = from > 0 ? `from ${moment(from, tz)} to ${to}` : `before ${to}`;
-  return `Events ${time} may be missing, because nodes were lost.`;
+  return `Events ${time} may be missing, because data was lost.`;
 }
 
 /** The receipt mentions it if an answer was cached for longer than this, in milliseconds. */
@@ -66,7 +66,7 @@ export function line(told: Told[]): string {
     isPartial(told) ? "partial" : "complete",
     ...(gapsOf(told).length > 0 ? ["some is archived"] : []),
     ...(uncountedOf(told).length > 0 ? ["some was never counted"] : []),
-    ...(lostOf(told).length > 0 ? ["nodes were lost"] : []),
+    ...(lostOf(told).length > 0 ? ["data was lost"] : []),
     `${answered} of ${count(asked, "shard")}`,
     ...rounded,
   ];

@@ -254,8 +254,9 @@ impl Standing {
                 "`{metric}` lacks events that arrived before it was defined; to count those that \
                  are kept: tallymesh replay --metric {metric}"
             ),
-            None => "events may be missing, because nodes were lost: tallymesh cluster losses"
-                .to_owned(),
+            None => {
+                "events may be missing, because data was lost: tallymesh cluster losses".to_owned()
+            }
         };
         if let Some(Incident { unknown: Some(said), .. }) = &mut self.open {
             said.clone_from(&why);

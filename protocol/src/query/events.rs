@@ -34,7 +34,8 @@ pub const EVENTS_MAX: usize = 1_000;
 /// Maximum size of the events that a shard returns for one page, in bytes. A shard always returns
 /// at least one event.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Maximum amount of data that a shard reads for one page, in bytes.
+/// Maximum amount of data that a shard reads for one page, in bytes, besides the data that it
+/// shares with earlier pages.
 pub const SCAN_BYTES_MAX: u64 = 64 << 20;
 /// Maximum length of `search` and `user`, in bytes.
 pub const SEARCH_BYTES_MAX: usize = 200;
@@ -262,7 +263,7 @@ pub struct EventsReceipt {
     /// for `retention.raw`. Null if none are missing.
     #[schema(required, format = DateTime)]
     pub kept_since: Option<String>,
-    /// The time in which events may be missing, because nodes were lost for good
+    /// The time in which events may be missing, because data was lost for good
     /// (`/v1/cluster/losses`). Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -467,11 +468,9 @@ impl PreparedEvents {
         events.truncate(self.asked.limit);
         let next = if is_full { events.last().map(|(place, _)| *place) } else { rest };
         if events.is_empty() && next.is_some_and(|next| next >= self.asked.before) {
-            let detail = "events did not arrive in order of time, and too many would have to be \
-                          read to find the newest: use a shorter range, or name a metric";
-            return Err(Problem::new(ErrorCode::BadRange, detail)
-                .field("range")
-                .limit(SCAN_BYTES_MAX));
+            let detail = "too many events would have to be read to find the newest, because they \
+                          have the same time or did not arrive in order: use SQL, or another range";
+            return Err(Problem::new(ErrorCode::BadRange, detail).field("range"));
         }
         Ok(EventsPage {
             data: events.into_iter().map(|(_, record)| record).collect(),

@@ -3905,7 +3905,7 @@ export interface components {
              */
             kept_since: string | null;
             /**
-             * @description The time in which events may be missing, because nodes were lost for good
+             * @description The time in which events may be missing, because data was lost for good
              *     (`/v1/cluster/losses`). Absent if there is none.
              */
             lost?: components["schemas"]["Lost"];
@@ -4485,7 +4485,7 @@ export interface components {
             /** @description The losses, oldest first. */
             data: components["schemas"]["RecordedLoss"][];
         };
-        /** @description A time in which acknowledged events may be missing, because nodes were lost for good. */
+        /** @description A time in which acknowledged events may be missing, because data was lost for good. */
         Lost: {
             /**
              * Format: date-time
@@ -5366,7 +5366,7 @@ export interface components {
             grain: components["schemas"]["Grain"];
             late_open: components["schemas"]["LateOpen"] | null;
             /**
-             * @description The time in which events may be missing, because nodes were lost for good
+             * @description The time in which events may be missing, because data was lost for good
              *     (`/v1/cluster/losses`). Absent if there is none.
              */
             lost?: components["schemas"]["Lost"];

@@ -393,7 +393,7 @@ fn footer(receipt: &Receipt) -> String {
         (false, true) if !receipt.archived.is_empty() => {
             "INCOMPLETE: files are archived".to_owned()
         }
-        (false, true) if receipt.lost.is_some() => "INCOMPLETE: nodes were lost".to_owned(),
+        (false, true) if receipt.lost.is_some() => "INCOMPLETE: data was lost".to_owned(),
         (false, true) if !receipt.uncounted.is_empty() => {
             "INCOMPLETE: events arrived before the metric was defined".to_owned()
         }

@@ -193,7 +193,7 @@ async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
     let loss = Loss { at_ms: now_ms, shards: [(0, Some(now_ms - 50 * MINUTE_MS))].into() };
     node.node().app().router.decide(loss.record(1, &Default::default())).await.expect("recorded");
     let blind = save(&node, "blind", rule).await;
-    assert!(blind["warnings"].to_string().contains("nodes were lost"), "{blind}");
+    assert!(blind["warnings"].to_string().contains("data was lost"), "{blind}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

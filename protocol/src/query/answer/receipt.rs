@@ -88,7 +88,7 @@ pub struct Receipt {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub uncounted: Vec<Uncounted>,
-    /// The time in which events may be missing, because nodes were lost for good
+    /// The time in which events may be missing, because data was lost for good
     /// (`/v1/cluster/losses`). Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -175,7 +175,7 @@ impl Uncounted {
     }
 }
 
-/// A time in which acknowledged events may be missing, because nodes were lost for good.
+/// A time in which acknowledged events may be missing, because data was lost for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Lost {
     /// Start of the first such time.
@@ -204,7 +204,7 @@ impl Lost {
         } else {
             format!("from {from} to {to}")
         };
-        format!("events {time} may be missing, because nodes were lost: tallymesh cluster losses")
+        format!("events {time} may be missing, because data was lost: tallymesh cluster losses")
     }
 }
 

@@ -28,7 +28,7 @@ export interface Receipt extends Covered {
    * `backfill` is the command that counts them.
    */
   uncounted?: (Covered & { metric: string; backfill: string })[] | undefined;
-  /** The time in which events may be missing, because nodes were lost for good. */
+  /** The time in which events may be missing, because data was lost for good. */
   lost?: Covered | undefined;
   watermark: string | null;
   /** Windows before the watermark that late events have opened again. */

@@ -31,7 +31,7 @@ async fn check_day(node: &TestNode, from_ms: i64, lost: &Value) {
     let promql =
         node.get(&format!("/prometheus/api/v1/query?query=sum(increase(a[1d]))&time={to}")).await;
     let warnings = promql.body["warnings"].to_string();
-    assert_eq!(warnings.contains("nodes were lost"), !lost.is_null(), "{promql:?}");
+    assert_eq!(warnings.contains("data was lost"), !lost.is_null(), "{promql:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
