@@ -28,6 +28,8 @@ use crate::meta::{MetaCommand, MetaState};
 
 const NAME: &str = "metadata.json";
 const VERSION: u32 = 1;
+/// The beginning of a file with a checksum. Older builds write none, and ignore it.
+const CHECKSUM_KEY: &str = r#"{"crc32":"#;
 /// When the disk is full, writing a snapshot is tried again after this time.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -37,6 +39,20 @@ struct File {
     #[serde(rename = "tail")]
     position: SnapshotPosition,
     state: MetaState,
+}
+
+impl File {
+    /// Encodes it with the checksum of all other members first. Much damage leaves JSON valid, and
+    /// one wrong digit in a retention or in a tenant's secret would ruin the data.
+    fn encode(&self) -> Result<Vec<u8>, StorageError> {
+        let json = serde_json::to_vec(self).map_err(|e| StorageError::Invalid(e.to_string()))?;
+        Ok([checksum_of(&json[1..]).as_bytes(), &json[1..]].concat())
+    }
+}
+
+/// The beginning of a file that continues with `rest`. Its length is always the same.
+fn checksum_of(rest: &[u8]) -> String {
+    format!(r#"{CHECKSUM_KEY}"{:08x}","#, crc32fast::hash(rest))
 }
 
 #[derive(Serialize, Deserialize)]
@@ -128,8 +144,7 @@ impl MetaMachine {
         position: SnapshotPosition,
         state: MetaState,
     ) -> Result<(), StorageError> {
-        let json = serde_json::to_vec(&File { format_version: VERSION, position, state })
-            .map_err(|e| StorageError::Invalid(e.to_string()))?;
+        let json = File { format_version: VERSION, position, state }.encode()?;
         let path = dir.join(NAME);
         replace_file(disk, &path, &json).map_err(|e| StorageError::io("write", &path, e))
     }
@@ -242,7 +257,7 @@ impl MetaMachine {
     }
 
     async fn save(&self, file: File) -> Result<Snapshot<ShardRaft>, StorageError> {
-        let json = serde_json::to_vec(&file).map_err(|e| StorageError::Invalid(e.to_string()))?;
+        let json = file.encode()?;
         let (disk, path, bytes) = (self.disk.clone(), self.dir.join(NAME), Bytes::from(json));
         let written = bytes.clone();
         let write = move || {
@@ -273,6 +288,12 @@ impl MetaMachine {
 }
 
 fn read(path: &Path, bytes: &[u8]) -> Result<File, StorageError> {
+    let rest = bytes.get(checksum_of(&[]).len()..).unwrap_or_default();
+    if bytes.starts_with(CHECKSUM_KEY.as_bytes())
+        && !bytes.starts_with(checksum_of(rest).as_bytes())
+    {
+        return Err(StorageError::damaged(path, 0, "the checksum does not match"));
+    }
     let file: File = serde_json::from_slice(bytes)
         .map_err(|e| StorageError::damaged(path, e.column() as u64, e.to_string()))?;
     if file.format_version != VERSION {
@@ -415,6 +436,23 @@ mod tests {
     use tallymesh_storage::disk::SimDisk;
 
     use super::*;
+
+    #[test]
+    fn no_flipped_bit_changes_the_state_and_files_without_a_checksum_are_read() {
+        let (position, state) = Default::default();
+        let (file, path) = (File { format_version: VERSION, position, state }, Path::new(NAME));
+        let (bytes, older) =
+            (file.encode().expect("JSON"), serde_json::to_vec(&file).expect("JSON"));
+        assert!(read(path, &bytes).is_ok() && read(path, &older).is_ok());
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert!(
+                !read(path, &damaged).is_ok_and(|found| found.state != file.state),
+                "byte {at}"
+            );
+        }
+    }
 
     #[tokio::test]
     async fn a_received_snapshot_that_does_not_fit_stops_the_group_only_for_a_while() {
