@@ -1,6 +1,7 @@
 //! `tallymesh salvage`: shows what is left of a single node's damaged files, and continues with it.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use tallymesh_actors::Salvage;
@@ -54,6 +55,14 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
     let flags = flags.into_iter().filter_map(|(path, value)| Some((path, value?))).collect();
     let sources = Sources { file: args.config, flags, ..Sources::from_environment() };
     let config = configured(&sources).map_err(|e| CliError::Usage(e.to_string()))?;
+    let owner =
+        Path::new(&config.node.data_dir).join("cluster.json").metadata().map_or(0, |of| of.uid());
+    if owner != 0 && rustix::process::geteuid().is_root() {
+        return Err(CliError::Usage(format!(
+            "the node could not write to files that root makes: run this as its user, for example \
+             with sudo -u '#{owner}'"
+        )));
+    }
     let (machine, mut bar) = (Machine::this_one(), None);
     let plan = Salvage::plan(&node_options(&config, &machine), |done, all| {
         let new = || Progress::new("reading", Some(all.into()), Unit::Events).counting("shards");
@@ -63,8 +72,8 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
     let plan = plan.map_err(|e| CliError::Failed(e.to_string()))?;
     if !plan.is_needed() {
         println!(
-            "There is nothing to salvage: the log is complete, and all shards load. To check the \
-             files of history too, start the node and run `tallymesh audit`."
+            "There is nothing to salvage: the log is complete, and all shards load. For other \
+             files, see ops/damaged-files.md."
         );
         return Ok(());
     }

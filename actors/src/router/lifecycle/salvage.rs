@@ -6,6 +6,7 @@
 //! loss. Nothing is deleted, and an interrupted run can be repeated.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -26,11 +27,11 @@ use tallymesh_storage::StorageError;
 use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_storage::wal::{LogRemains, Wal, WalOptions, WalThread};
 
+use super::start::NEW_LOG;
 use super::start::cluster_file::ClusterFile;
 
-/// The directory of the new log while it is written, and once it is complete.
+/// The directory of the new log while it is written. Then it becomes [`NEW_LOG`].
 const UNFINISHED: &str = "log.tmp";
-const FINISHED: &str = "log.new";
 
 /// What can be saved of a data directory, which stays locked until this is dropped.
 pub struct Salvage {
@@ -42,6 +43,8 @@ pub struct Salvage {
     remains: LogRemains,
     metadata: SalvagedLog,
     member: (u64, Peer),
+    /// Whether an earlier run has moved the old log aside, but not the new one into its place.
+    is_interrupted: bool,
     _lock: DirLock,
 }
 
@@ -61,11 +64,9 @@ impl Salvage {
         };
         let _lock = crate::router::lock(options)?;
         let options = LocalOptions { shards, ..options.local(Blocking::Threads, 0) };
-        if disk.exists(&dir.join(FINISHED)) && !disk.exists(&log_dir(dir)) {
-            // An earlier run was interrupted at its last step.
-            rename(&options, &dir.join(FINISHED), &log_dir(dir))?;
-        }
-        let remains = LogRemains::read(&**disk, &log_dir(dir))?;
+        let is_interrupted = disk.exists(&dir.join(NEW_LOG)) && !disk.exists(&log_dir(dir));
+        let log = if is_interrupted { dir.join(NEW_LOG) } else { log_dir(dir) };
+        let remains = LogRemains::read(&**disk, &log)?;
         let (state, metadata) = MetaMachine::salvage(disk.clone(), dir.clone(), &remains, META)?;
         let member = match Vec::from_iter(state.present())[..] {
             [(number, member)] => (number, Peer { address: member.address.clone() }),
@@ -82,7 +83,7 @@ impl Salvage {
             SalvagedShard::find(&options, &remains, ShardId(shard))
         };
         let shards = (0..shards).map(find).collect::<Result<_, _>>()?;
-        Ok(Self { shards, options, remains, metadata, state, member, _lock })
+        Ok(Self { shards, options, remains, metadata, state, member, is_interrupted, _lock })
     }
 
     /// What is wrong with the files, for operators.
@@ -92,7 +93,10 @@ impl Salvage {
 
     /// Whether anything is damaged or lost.
     pub fn is_needed(&self) -> bool {
-        !self.remains.is_intact() || self.damage().next().is_some() || !self.is_lossless()
+        self.is_interrupted
+            || !self.remains.is_intact()
+            || self.damage().next().is_some()
+            || !self.is_lossless()
     }
 
     /// Whether all changes of keys, metrics, settings and the like are known to be there.
@@ -120,7 +124,16 @@ impl Salvage {
     /// A disk error. No file is lost, and it can be run again.
     pub async fn run(self, commands: Vec<MetaCommand>) -> Result<PathBuf, StartError> {
         let LocalOptions { disk, clock, data_dir: dir, .. } = &self.options;
-        let [unfinished, finished] = [UNFINISHED, FINISHED].map(|name| dir.join(name));
+        let [unfinished, finished] = [UNFINISHED, NEW_LOG].map(|name| dir.join(name));
+        check_movable(dir, &log_dir(dir))?;
+        for (shard, _) in
+            (0..).zip(&self.shards).filter(|(_, of)| of.damage.is_some() || !of.unused.is_empty())
+        {
+            check_movable(dir, &self.options.shard_dir(ShardId(shard)))?;
+        }
+        if self.is_interrupted {
+            rename(&self.options, &finished, &log_dir(dir))?;
+        }
         // By way of the other name, so that a half-deleted log is never taken for a finished one.
         remove_dir(&unfinished)?;
         rename(&self.options, &finished, &unfinished)?;
@@ -180,6 +193,19 @@ impl Salvage {
         }
         commands.into_iter().chain(others).map(|command| Ok(encode(command)?.0)).collect()
     }
+}
+
+/// Checks that a part of the data directory is not on a volume of its own.
+fn check_movable(dir: &Path, part: &Path) -> Result<(), StartError> {
+    let (Ok(whole), Ok(its)) = (dir.metadata(), part.symlink_metadata()) else { return Ok(()) };
+    if its.is_dir() && its.dev() == whole.dev() {
+        return Ok(());
+    }
+    Err(StartError::Invalid(format!(
+        "nothing was changed: {} is a link or on another volume, so it cannot be moved aside; put \
+         a copy of it in its place for this run",
+        part.display()
+    )))
 }
 
 /// Renames a file or a directory durably, if it exists.

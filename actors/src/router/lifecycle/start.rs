@@ -39,6 +39,8 @@ use crate::router::{Inner, Owned, ShardRouter, hot, parcels};
 use checks::{LOST_LOG_ADVICE, check_alone, check_clock, check_definitions, check_shape};
 use cluster_file::ClusterFile;
 
+/// Where a salvage has the log that is about to replace the old one.
+pub(super) const NEW_LOG: &str = "log.new";
 /// Name of the root of the supervision tree.
 const NODE: &str = "node";
 /// Size of the cache for recent log entries, in bytes. Entries are read soon after they are
@@ -74,6 +76,12 @@ impl Opened {
             )),
             error => error.into(),
         })?;
+        // A later salvage must not finish one that was interrupted before this start.
+        let outdated = options.data_dir.join(NEW_LOG);
+        if options.disk.exists(&outdated) {
+            std::fs::remove_dir_all(&outdated)
+                .map_err(|e| StorageError::io("remove", &outdated, e))?;
+        }
         let services = NodeServices::new(supervisor, options.clock.clone());
         Ok(Self { options, log, local, services, lock })
     }

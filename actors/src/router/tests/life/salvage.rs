@@ -122,7 +122,11 @@ async fn a_salvage_without_any_log_keeps_the_snapshots_even_if_it_is_interrupted
     plan(dir.path()).run(Vec::new()).await.expect("salvages");
     std::fs::rename(dir.path().join("log"), dir.path().join("log.new")).expect("moves");
     assert!(refused(real(dir.path())).await.contains("is gone"));
-    check(dir.path(), [10; 4], &[0, 1, 2, 3]).await;
+    salvage(dir.path(), [10; 4], &[0, 1, 2, 3]).await;
+
+    std::fs::create_dir(dir.path().join("log.new")).expect("creates");
+    ShardRouter::start(real(dir.path())).await.expect("start").shutdown().await;
+    assert!(!dir.path().join("log.new").exists(), "it lacks what this start has logged");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
