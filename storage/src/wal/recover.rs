@@ -271,10 +271,13 @@ fn without_ahead(bytes: &[u8], items: &mut Vec<Item<'_>>) -> usize {
     }
 }
 
-/// Whether this is the valid checkpoint at the start of a segment.
+/// Whether this is a checkpoint at the start of a segment that has the state of all groups. It has
+/// none of a stopped group, which may have continued since.
 fn is_first_checkpoint(item: &Item<'_>) -> bool {
-    matches!(item, Item::Record(place, record)
-        if place.offset as usize == SEGMENT_HEADER_BYTES && record.head.kind == Kind::Checkpoint && checkpoint::parse(record.body).is_some())
+    let Item::Record(place, record) = item else { return false };
+    place.offset as usize == SEGMENT_HEADER_BYTES
+        && record.head.kind == Kind::Checkpoint
+        && checkpoint::parse(record.body).is_some_and(|all| all.iter().all(|group| !group.damaged))
 }
 
 /// The records and the damaged areas of a segment.

@@ -36,8 +36,8 @@ const AHEAD_FREE_BYTES_MIN: u64 = 64 << 20;
 pub(super) struct ClosedSegment {
     pub number: u64,
     pub bytes: u64,
-    /// Whether the checkpoint at its beginning is damaged. The segment before it is then still
-    /// needed for the state of the groups.
+    /// Whether the checkpoint at its beginning is damaged, or was written while a group was
+    /// stopped. The segment before it is then still needed for the state of the groups.
     pub is_bare: bool,
 }
 

@@ -54,11 +54,7 @@ impl ShardRouter {
     ) -> Result<CopyAudit, String> {
         let found = self.local().audit_copy(shard, period, should_stop).await?;
         if let Some(cluster) = self.cluster()
-            && found
-                .differences
-                .told
-                .iter()
-                .any(|one| matches!(one.layer, Layer::Snapshot | Layer::Warm))
+            && found.differences.told.iter().any(|difference| difference.layer == Layer::Warm)
         {
             cluster.note_damage(shard);
         }

@@ -99,6 +99,12 @@ fn stopped_groups_continue_once_their_file_is_back() {
                 opened.append_now(group, entries(last + 1, last + 1, 300)).unwrap();
             }
         }
+        // The oldest entries are now in a segment that was begun while the groups were stopped.
+        let mut opened = open(&disk);
+        for group in [1, 2] {
+            opened.now(|wal, done| wal.purge(group, 12, Bytes::new(), done)).unwrap();
+        }
+        assert_eq!(open(&disk).recovered.damage, []);
     }
 }
 
