@@ -128,8 +128,8 @@ fn show(plan: &Salvage) -> Result<(), CliError> {
         table.print(Format::Table)?;
         println!(
             "\nAnswers about that time will say that they are incomplete, until you have sent the \
-             events again and dismissed the loss (`tallymesh cluster losses`). Deletions and \
-             replays of that time are repeated."
+             events again and dismissed the loss (`tallymesh cluster losses`). Then repeat the \
+             requests of that time to delete events or profiles, or to forget people."
         );
     }
     let emptied = emptied(plan);

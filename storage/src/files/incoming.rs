@@ -65,6 +65,16 @@ impl ShardFiles {
         Ok(files.into_iter().filter(|file| !is_here(file)).collect())
     }
 
+    /// Deletes what is left of interrupted transfers.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn remove_arriving(&self) -> Result<(), StorageError> {
+        let names =
+            self.disk.list(&self.dir).map_err(|e| StorageError::io("list", &*self.dir, e))?;
+        names.iter().filter(|name| super::is_arriving(name)).try_for_each(|name| self.remove(name))
+    }
+
     /// Starts to receive a file that [`Self::expect`] returned.
     ///
     /// # Errors

@@ -51,9 +51,9 @@ const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next sna
                           requested, makes this part of the log unnecessary. Check the disk, and \
                           repeat the audit in a minute.";
 const FILES_ADVICE: &str = "Answers are correct, but this copy cannot be loaded when the node \
-                            restarts. Check the disk. In a cluster it is rebuilt from the others \
-                            automatically. On a single node, restore the file from a backup: a \
-                            file of this name never changes. See ops/damaged-files.md.";
+                            restarts. Check the disk. In a cluster, restart the node: it then \
+                            rebuilds this copy from the others. On a single node, restore the file \
+                            from a backup: a file of this name never changes.";
 const HISTORY_ADVICE: &str = "In a cluster this copy is rebuilt from the others automatically, \
                               and they answer meanwhile. Check the disk. On a single node, \
                               queries that need this file fail, and all others are answered: \

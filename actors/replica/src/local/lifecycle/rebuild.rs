@@ -41,6 +41,7 @@ impl Rebuild {
         if self.files.read_manifest()?.as_ref() == Some(&self.manifest) {
             return Ok(());
         }
+        self.files.remove_arriving()?;
         let mut kept = ShardState::files_of(&self.files, &self.manifest)?;
         kept.retain(|file| self.own_files.binary_search(&file.name).is_ok());
         self.files.expect(kept).map(drop)

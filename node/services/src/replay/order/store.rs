@@ -121,6 +121,13 @@ pub fn repeat(
     let mut commands = Vec::new();
     for (tenant, version, mut order) in with_versions(state).filter(|of| of.2.failure.is_none()) {
         let (ended_ms, mut is_repeated) = (order.ended_ms.unwrap_or(i64::MAX), false);
+        if let (Some(deletion), Some(_)) = (&mut order.back, order.ended_ms) {
+            if !deletion.people.is_empty() {
+                // That would also erase the journey rows that these people have made since.
+                continue;
+            }
+            deletion.arrived_by_ms.get_or_insert(ended_ms);
+        }
         for (shard, share) in &mut order.shards {
             if set_back.get(shard).is_some_and(|time_ms| *time_ms <= ended_ms) {
                 (share.stage, is_repeated) = (Stage::Reading, true);
