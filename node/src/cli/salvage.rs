@@ -121,7 +121,12 @@ fn show(plan: &Salvage) -> Result<(), CliError> {
         let since = shard.as_of_ms.map_or_else(|| "the beginning".to_owned(), rfc3339);
         table.row(vec![json!(number), json!(shard.events), json!(since)]);
     }
-    if table.is_empty() {
+    if table.is_empty() && plan.is_interrupted {
+        println!(
+            "This finishes an earlier run, whose old files are in damaged/. Once the node runs, \
+             `tallymesh cluster losses` shows what was lost."
+        );
+    } else if table.is_empty() {
         println!("No events are lost.");
     } else {
         println!();

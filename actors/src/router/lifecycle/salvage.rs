@@ -39,12 +39,12 @@ pub struct Salvage {
     pub shards: Vec<SalvagedShard>,
     /// The metadata that is left.
     pub state: Arc<MetaState>,
+    /// Whether an earlier run has moved the old log aside, but not the new one into its place.
+    pub is_interrupted: bool,
     options: LocalOptions,
     remains: LogRemains,
     metadata: SalvagedLog,
     member: (u64, Peer),
-    /// Whether an earlier run has moved the old log aside, but not the new one into its place.
-    is_interrupted: bool,
     _lock: DirLock,
 }
 

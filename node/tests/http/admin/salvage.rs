@@ -53,6 +53,10 @@ async fn a_shard_that_is_set_back_repeats_a_deletion_and_its_answers_tell_of_the
     assert!(salvage(&node, &["--dry-run"]).1.contains("may lack what arrived after"));
     assert!(!salvage(&node, &[]).0, "nobody has confirmed it");
     assert!(salvage(&node, &["--yes"]).1.contains("Done"));
+    // As if it had been killed before its last step.
+    std::fs::rename(node.dir().join("data/log"), node.dir().join("data/log.new")).expect("moves");
+    let (is_done, said) = salvage(&node, &["--yes"]);
+    assert!(is_done && !said.contains("No events are lost"), "{said}");
     node.restart_with(|_| {}).await;
     until(&node, "/v1/events/deletions", "\"done\"").await;
     let answer = node.get("/v1/query?metric=*&range=1h&agg=events").await.body;
