@@ -290,7 +290,7 @@ def entropy(program, directory, events=3_000_000):
     [(rows,)] = ask("SELECT count(*) FROM read_parquet(?)")
     stored = dict(ask("SELECT split_part(path_in_schema, ',', 1), sum(total_compressed_size) FROM parquet_metadata(?) GROUP BY 1"))
     identities = ("sessions", "users")
-    numbers = ("value_sum", "value_min", "value_max", "value_last", "value_last_after", "value_last_order")
+    numbers = ("value_sum", "value_min", "value_max", "value_last", "value_last_after")
     show = lambda name, *sizes: print(f"{name:17}", *(f"{size / rows:6.2f}" for size in sizes))
     print(f"{rows} rows; bytes a row as stored, and ideally")
     ideal = {}

@@ -154,6 +154,7 @@ pub fn initial_settings() -> ShardSettings {
         definitions_version: 0,
         definitions: Vec::new(),
         cardinality: None,
+        last_by_value: false,
     }
 }
 

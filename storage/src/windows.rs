@@ -82,8 +82,7 @@ pub struct Row {
     pub key: u32,
     /// Event time, UTC milliseconds.
     pub time_ms: i64,
-    /// Lower half of the event's hash. It decides which of several values at the same time is the
-    /// last.
+    /// See [`tallymesh_protocol::aggregate::Last::id`].
     pub id: u64,
     /// Hashes of user and session, 0 for none.
     pub user: u64,

@@ -27,6 +27,7 @@ use tallymesh_peer::names::NodeName;
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::hot::HotEvents;
+use tallymesh_protocol::log_format::FORMAT_LAST_BY_VALUE;
 use tallymesh_protocol::retention::OwnWhole;
 use tallymesh_protocol::schema::{Schema, Version};
 use tallymesh_protocol::shard_settings::ShardSettings;
@@ -361,6 +362,12 @@ impl MetaState {
     /// writes.
     pub fn all_read(&self, format: u16) -> bool {
         self.present().all(|(_, member)| member.reads >= format)
+    }
+
+    /// The settings to propose to shards: the agreed ones, and what all members support by now.
+    pub fn settings_for_shards(&self) -> Option<ShardSettings> {
+        let last_by_value = self.all_read(FORMAT_LAST_BY_VALUE);
+        Some(ShardSettings { last_by_value, ..self.settings.clone()? })
     }
 
     /// Shards with a replica placed on this member.

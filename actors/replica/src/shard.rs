@@ -80,7 +80,7 @@ impl ShardParts {
     /// # Errors
     /// See [`Self::propose`].
     pub async fn apply_settings(&self, wanted: &ShardSettings) -> Result<(), String> {
-        let differs = self.state.read().state.settings() != wanted;
+        let differs = self.state.read().state.settings().would_change(wanted);
         if differs {
             self.propose(|time_ms| encode_configure(time_ms, wanted)).await
         } else {

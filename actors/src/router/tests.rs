@@ -47,6 +47,7 @@ fn settings() -> ShardSettings {
         definitions_version: 1,
         definitions: Vec::new(),
         cardinality: None,
+        last_by_value: false,
     }
 }
 

@@ -164,6 +164,7 @@ pub fn settings(plan: &Plan) -> ShardSettings {
         definitions_version: 1,
         definitions: Vec::new(),
         cardinality: plan.keys_max.map(budget),
+        last_by_value: true,
     }
 }
 

@@ -158,6 +158,7 @@ impl Config {
             definitions_version: 1,
             definitions: self.metrics.clone(),
             cardinality: Some(CardinalityBudget::from(&self.cardinality).part(self.cluster.shards)),
+            last_by_value: false,
         })
     }
 

@@ -58,7 +58,9 @@ impl TestNode {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut config = small_config(dir.path());
         change(&mut config);
-        let node = RunningNode::start(config.clone(), machine.clone()).await.expect("starts");
+        // Boxed, because the futures of several nodes fill the stack of a debug build.
+        let node =
+            Box::pin(RunningNode::start(config.clone(), machine.clone())).await.expect("starts");
         Self { node: Some(node), config, machine, client: client(), dir }
     }
 

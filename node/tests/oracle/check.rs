@@ -367,15 +367,8 @@ fn value(aggregate: &str, cell: &Cell<'_>, got: &Value, errors: &Value) -> Optio
         "sum" => near(sum, 1e-9 * size),
         "avg" => near(sum / count as f64, 1e-9 * size / count as f64),
         "last" => {
-            let latest = cell.timed.iter().map(|(time, _)| *time).max();
-            let tied: Vec<f64> = cell
-                .timed
-                .iter()
-                .filter(|(time, _)| Some(*time) == latest)
-                .map(|(_, value)| *value)
-                .collect();
-            (!number.is_some_and(|n| tied.contains(&n)))
-                .then(|| format!("{got}, should be one of {tied:?}"))
+            let latest = cell.timed.iter().max_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+            exactly(latest.map(|(_, value)| *value))
         }
         quantile => {
             let q = quantile[1..].parse::<f64>().expect("pNN") / 100.0;

@@ -76,5 +76,8 @@ pub const FORMAT_PASSES: u16 = 25;
 /// 26: no new entries for shards, but a cluster remembers the earlier definitions of its metrics,
 /// which older builds would not know.
 pub const FORMAT_EARLIER: u16 = 26;
+/// 27: of several values in one millisecond the greatest is the last, whatever the ids of their
+/// events. Only switched on if all members run a build that supports it.
+pub const FORMAT_LAST_BY_VALUE: u16 = 27;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_EARLIER;
+pub const FORMAT: u16 = FORMAT_LAST_BY_VALUE;

@@ -27,12 +27,26 @@ pub struct Wants {
     pub quantiles: bool,
 }
 
-/// The value of the latest event that has one, by event time and then by id hash.
+/// The value of the latest event that has one. Of several in one millisecond it is the greatest,
+/// because raw events and windows have nothing else in common to decide by.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Last {
     pub time_ms: i64,
+    /// [`Self::NO_ID`], unless the value was counted before log format 27. Then it is from the hash
+    /// of the event's id, which breaks ties instead.
     pub id: u64,
     pub value: f64,
+}
+
+impl Last {
+    pub const NO_ID: u64 = u64::MAX;
+
+    /// Whether this value replaces another as the last one.
+    #[inline]
+    pub fn follows(&self, other: &Self) -> bool {
+        let (own, theirs) = ((self.time_ms, self.id), (other.time_ms, other.id));
+        own > theirs || (own == theirs && self.id == Self::NO_ID && self.value > other.value)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -151,8 +165,7 @@ impl Accumulator {
     }
 
     pub fn offer_last(&mut self, candidate: Last) {
-        let newer = self.last.is_none_or(|l| (candidate.time_ms, candidate.id) > (l.time_ms, l.id));
-        if newer {
+        if self.last.is_none_or(|last| candidate.follows(&last)) {
             self.last = Some(candidate);
         }
     }

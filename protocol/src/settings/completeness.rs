@@ -100,6 +100,7 @@ mod tests {
             definitions_version: 1,
             definitions: Vec::new(),
             cardinality: None,
+            last_by_value: false,
         }
     }
 

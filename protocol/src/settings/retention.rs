@@ -334,6 +334,7 @@ mod tests {
             definitions_version: 1,
             definitions: Vec::new(),
             cardinality: None,
+            last_by_value: false,
         };
         let (none, short) = (
             OwnRetention { others: times(90, 700, 2_000), ..OwnRetention::default() },

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::aggregate::Last;
 use crate::cardinality::KeyBudget;
 use crate::definition::MetricDefinition;
 
@@ -31,6 +32,10 @@ pub struct ShardSettings {
     /// Limits on the number of metric keys; `None` for no limit.
     #[serde(default)]
     pub cardinality: Option<KeyBudget>,
+    /// Whether new values get [`Last::NO_ID`]. No operator sets this: it is switched on for good
+    /// once all members support it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub last_by_value: bool,
 }
 
 /// How journey rows are stored.
@@ -55,6 +60,18 @@ impl ShardSettings {
     /// How long journey rows are kept, in milliseconds: 0 if none are, `None` for ever.
     pub fn retention_journeys_ms(&self) -> Option<u64> {
         self.journeys.map_or(Some(0), |journeys| journeys.kept_ms)
+    }
+
+    /// Whether proposing `wanted` would change a shard that has these settings.
+    pub fn would_change(&self, wanted: &Self) -> bool {
+        let last_by_value = self.last_by_value || wanted.last_by_value;
+        self != wanted && *self != Self { last_by_value, ..wanted.clone() }
+    }
+
+    /// The [`Last::id`] of a value whose event has this id.
+    #[inline]
+    pub fn last_id(&self, event_id: u64) -> u64 {
+        if self.last_by_value { Last::NO_ID } else { event_id }
     }
 
     pub fn keeps_raw(&self) -> bool {

@@ -33,7 +33,6 @@ pub struct Row {
     /// From [`Tally::bucket`].
     pub bucket: u32,
     pub time_ms: i64,
-    pub number: u64,
     /// Hashes, 0 for none.
     pub user: u64,
     pub session: u64,
@@ -81,7 +80,6 @@ pub struct Counted<'a> {
     /// Numbers of events that were taken back.
     pub taken: &'a Numbers,
     pub needs_values: bool,
-    pub needs_numbers: bool,
     /// The keys to hash with, if the hashes of users or of sessions are needed.
     pub users: Option<IdentityKeys>,
     pub sessions: Option<IdentityKeys>,

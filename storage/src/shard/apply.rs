@@ -179,7 +179,9 @@ impl ShardState {
         }
     }
 
-    fn configure(&mut self, settings: ShardSettings) {
+    fn configure(&mut self, mut settings: ShardSettings) {
+        // Older builds must go on refusing the snapshots.
+        settings.last_by_value |= self.settings.last_by_value;
         self.windows.set_settings(window_settings(&settings));
         self.replays.set_settings(window_settings(&settings));
         // The first settings cannot leave gaps, because no earlier retention has deleted windows.
@@ -375,7 +377,7 @@ impl ShardState {
                 let row = Row {
                     key: keys[entry],
                     time_ms: times[i].to_native(),
-                    id: hash as u64,
+                    id: self.settings.last_id(hash as u64),
                     user: users[i].to_native(),
                     session: sessions[i].to_native(),
                     value: values[i].to_native(),
@@ -383,7 +385,7 @@ impl ShardState {
                 };
                 self.windows.append(self.log_time_ms, row);
                 rows_sum = rows_sum.wrapping_add(hash_of(&row));
-                self.changes.note(metric_of[row.key as usize], row.key, row.time_ms, row.id);
+                self.changes.note(metric_of[row.key as usize], row.key, row.time_ms, hash as u64);
                 if let Some(of) = &replayed
                     && of.contains(&metric_of[row.key as usize])
                 {
@@ -412,7 +414,12 @@ impl ShardState {
                     };
                     self.windows.append(self.log_time_ms, row);
                     rows_sum = rows_sum.wrapping_add(hash_of(&row));
-                    self.changes.note(metric_of[row.key as usize], row.key, row.time_ms, row.id);
+                    self.changes.note(
+                        metric_of[row.key as usize],
+                        row.key,
+                        row.time_ms,
+                        hash as u64,
+                    );
                     if let Some(of) = &replayed
                         && of.contains(&metric_of[row.key as usize])
                     {

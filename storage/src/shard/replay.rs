@@ -325,7 +325,7 @@ impl ShardState {
             let row = Row {
                 key: ids[entry.to_native() as usize],
                 time_ms: batch.times[event].to_native(),
-                id: batch.ids[event].to_native() as u64,
+                id: self.settings.last_id(batch.ids[event].to_native() as u64),
                 user: batch.users[event].to_native(),
                 session: batch.sessions[event].to_native(),
                 value: batch.values[event].to_native(),

@@ -23,14 +23,16 @@ use columns::{ArchivedColumns, Columns, Identities, WindowWeights};
 use totals::Derived;
 
 pub(super) const BLOCK_MAGIC: [u8; 4] = *b"TMWN";
-pub(super) const BLOCK_VERSION: u32 = 2;
+const VERSION_ALL_IDS: u32 = 2;
+/// 3: the column `last_ids` may be shorter than the others; written if it is.
+pub(super) const BLOCK_VERSION: u32 = 3;
 /// Alignment of a block in memory and in its file, in bytes.
 pub(super) const BLOCK_ALIGN: usize = 16;
 const HEADER_BYTES: usize = 16;
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(super) enum BlockError {
-    #[error("block version {0} is not supported (this build reads {BLOCK_VERSION})")]
+    #[error("block version {0} is not supported (this build reads up to {BLOCK_VERSION})")]
     Version(u32),
     #[error("{0}")]
     Damaged(&'static str),
@@ -57,7 +59,9 @@ impl Block {
     pub fn encode(columns: &Columns, capacity: usize) -> Self {
         let mut out = AlignedVec::<BLOCK_ALIGN>::with_capacity(HEADER_BYTES + capacity);
         out.extend_from_slice(&BLOCK_MAGIC);
-        out.extend_from_slice(&BLOCK_VERSION.to_le_bytes());
+        let has_all_ids = columns.last_ids.len() == columns.sums.len();
+        let version = if has_all_ids { VERSION_ALL_IDS } else { BLOCK_VERSION };
+        out.extend_from_slice(&version.to_le_bytes());
         out.extend_from_slice(&[0; 8]);
         let mut out = match rkyv::api::high::to_bytes_in::<_, rkyv::rancor::Error>(columns, out) {
             Ok(bytes) => bytes,
@@ -90,7 +94,7 @@ impl Block {
             return Err(BlockError::Damaged("not a block of windows"));
         }
         let version = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
-        if version != BLOCK_VERSION {
+        if !(VERSION_ALL_IDS..=BLOCK_VERSION).contains(&version) {
             return Err(BlockError::Version(version));
         }
         if header[8..] != (archive.len() as u64).to_le_bytes() {
@@ -228,9 +232,9 @@ impl<'a> WindowRef<'a> {
     #[inline]
     pub fn touch(&self) -> u64 {
         let c = self.columns;
-        let of_values = c.valued_rank(self.index).map_or(0, |at| {
-            c.sums[at].to_native().to_bits() ^ c.last_ids[at].to_native() ^ c.last_offsets.get(at)
-        });
+        let of_values = c
+            .valued_rank(self.index)
+            .map_or(0, |at| c.sums[at].to_native().to_bits() ^ c.last_offsets.get(at));
         self.count() ^ c.users.touch(self.index) ^ c.sessions.touch(self.index) ^ of_values
     }
 
@@ -274,7 +278,7 @@ impl<'a> WindowRef<'a> {
         let several = c.several.rank(at);
         let last = |value| Last {
             time_ms: self.start_ms + c.last_offsets.get(at) as i64,
-            id: c.last_ids[at].to_native(),
+            id: c.last_ids.get(at).map_or(Last::NO_ID, |id| id.to_native()),
             value,
         };
         Some(match several {

@@ -53,11 +53,15 @@ impl WindowsSave {
 
     /// Returns a version stamp that changes whenever the result of [`Self::rest`] changes.
     pub fn rest_mark(&self, grain: Grain) -> u64 {
-        // Rows are only added at the end and removed from the front, so the row count and the last
-        // id reveal any change.
+        // Rows are only added at the end, so their number, the last of them and the time at which
+        // it came reveal any change.
         let open = self.open.iter().flat_map(|hour| {
-            let last = hour.rows.last().map_or(0, |row| row.id);
-            [hour.hour_ms as u64, hour.rows.len() as u64, last]
+            let last = hour.rows.last().map_or([0; 3], |row| {
+                [u64::from(row.key), u64::from(row.offset_ms), row.value.to_bits()]
+            });
+            [hour.hour_ms as u64, hour.rows.len() as u64, hour.last_write_ms as u64]
+                .into_iter()
+                .chain(last)
         });
         checksum::of(self.not_rolled_up(grain).map(|stored| stored.id).chain(open))
     }

@@ -132,7 +132,7 @@ impl SavedWindows {
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(super) struct OpenHour {
     pub(super) hour_ms: i64,
-    last_write_ms: i64,
+    pub(super) last_write_ms: i64,
     pub(super) rows: Vec<OpenRow>,
     /// Weights in millionths. Empty if all are 1.
     pub(super) weights: Vec<u64>,

@@ -196,7 +196,7 @@ fn expect(events: &[Row], plan: &ScanPlan, groups: &[u32]) -> BTreeMap<(u32, u32
         cell.sessions.extend((event.session != 0).then_some(event.session));
         if !event.value.is_nan() {
             cell.values.push((event.value, event.weight));
-            let newer = cell.last.is_none_or(|l| (event.time_ms, event.id) > (l.0, l.1));
+            let newer = cell.last.is_none_or(|l| (event.time_ms, event.id, event.value) > l);
             cell.last =
                 if newer { Some((event.time_ms, event.id, event.value)) } else { cell.last };
         }

@@ -106,7 +106,9 @@ impl PendingSettings {
     /// Proposes changed settings to the shards that this node leads. The proposals run
     /// concurrently, because a shard without a majority takes a long time.
     async fn propose(&mut self, cluster: &Cluster, state: &MetaState) {
-        let (Some(settings), false) = (&state.settings, cluster.is_leaving()) else { return };
+        let (Some(settings), false) = (&state.settings_for_shards(), cluster.is_leaving()) else {
+            return;
+        };
         if !cluster.has_current_settings(state) {
             // This node may have been disconnected and have outdated settings. If their retention
             // is shorter, the shard would delete data that must be kept.

@@ -310,7 +310,7 @@ impl LocalShards {
             // Otherwise it would again accept batches that it has to refuse as stale.
             Some(applied) => {
                 let its = applied.state.settings();
-                its != wanted && its.definitions_version <= wanted.definitions_version
+                its.would_change(wanted) && its.definitions_version <= wanted.definitions_version
             }
             None => false,
         };

@@ -66,7 +66,7 @@ impl ShardRouter {
         self.inner.meta.save();
         let _guard = self.inner.settings_lock.lock().await;
         let state = self.inner.meta.state();
-        let Some(wanted) = &state.settings else { return Ok(()) };
+        let Some(wanted) = &state.settings_for_shards() else { return Ok(()) };
         for shard in self.local().running() {
             if let Err(error) = shard.parts.apply_settings(wanted).await {
                 tracing::warn!(

@@ -75,7 +75,7 @@ impl ShardRouter {
         let shard = stop.shard();
         local.log().take_up(shard.0);
         let opened = local.open_alone(inner.meta.me(), stop).await;
-        if let (Ok(parts), Some(wanted)) = (&opened, &inner.meta.state().settings)
+        if let (Ok(parts), Some(wanted)) = (&opened, &inner.meta.state().settings_for_shards())
             && let Err(error) = parts.apply_settings(wanted).await
         {
             tracing::warn!(%shard, error, "restarted shard could not apply the current settings");

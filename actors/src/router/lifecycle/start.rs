@@ -315,7 +315,7 @@ async fn apply_agreed(
         meta.decide(audited.map_err(invalid)?).await.map_err(invalid)?;
     }
     let state = meta.state();
-    let wanted = state.settings.as_ref().ok_or_else(unknown)?;
+    let wanted = &state.settings_for_shards().ok_or_else(unknown)?;
     for shard in shards {
         shard
             .apply_settings(wanted)

@@ -16,7 +16,7 @@ use super::{count, roomy};
 use crate::http::harness::{ForwardClock, TestNode};
 
 /// Just enough for the hours, and for the day, to take more than the 4 MiB from which they leave.
-const EVENTS: i64 = 110_000;
+const EVENTS: i64 = 128_000;
 
 /// Sends events for the first two hours of a day. Each source has one in each of them.
 async fn send(node: &TestNode, day_ms: i64, numbers: Range<i64>) {

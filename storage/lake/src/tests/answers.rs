@@ -1,5 +1,9 @@
 //! Answers stay the same while windows move to files and to the store, and files are merged.
 
+use tallymesh_protocol::command::encode_configure;
+use tallymesh_protocol::shard_settings::ShardSettings;
+use tallymesh_storage::shard::initial_settings;
+
 use super::*;
 
 #[test]
@@ -79,4 +83,42 @@ fn forget_all(shard: &mut Shard, now_ms: i64) {
         apply(shard, now_ms, &entry, &[]);
     }
     assert_eq!(shard.state.stats().keys, 0);
+}
+
+#[test]
+fn the_greatest_value_of_a_millisecond_is_the_last_in_memory_and_in_files() {
+    let event = |n: u32| Event {
+        time_ms: T0 + 7,
+        metric: 1,
+        country: Some((n % 4) as u8),
+        user: 0,
+        value: Some(f64::from(n * 37 % 100) - 200.0),
+        weight: WEIGHT_ONE,
+    };
+    let mut shard = Shard::new();
+    // Once it is on, outdated settings do not switch it off.
+    for last_by_value in [true, false] {
+        shard.apply(&encode_configure(T0, &ShardSettings { last_by_value, ..initial_settings() }));
+    }
+    block_on(async {
+        let lake = lake(Arc::new(InMemory::new()), &SimDisk::new(), 1 << 20);
+        let check = async |shard: &Shard| {
+            for grain in Grain::ALL {
+                let all = query(grain, MetricSelector::All, Vec::new(), EVERYTHING);
+                let cell = cells(ask(shard, &lake, &all).await).into_values().next();
+                assert_eq!(cell.and_then(|cell| Some(cell.last?.value)), Some(-101.0));
+            }
+        };
+        // The later ones meet the greatest when it is in a file.
+        for (days, numbers) in [(0, 0..50), (40, 50..100)] {
+            let (now_ms, events) = (T0 + days * DAY_MS, Vec::from_iter(numbers.clone().map(event)));
+            shard.apply(&encode_batches(now_ms, &[batch(&events, numbers.start.into())]));
+            check(&shard).await;
+            shard.run_maintenance(now_ms + 35 * DAY_MS);
+            check(&shard).await;
+            leave(&mut shard, now_ms + 36 * DAY_MS);
+            check(&shard).await;
+        }
+    });
+    assert!(!shard.state.history_files().is_empty());
 }

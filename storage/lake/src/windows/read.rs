@@ -305,7 +305,7 @@ impl Values {
         if let Some((value, Some(after), order)) = last {
             out.offer_last(Last {
                 time_ms: start_ms.saturating_add(i64::from(after)),
-                id: u64::from(order.unwrap_or_default() as u32) << LAST_ORDER_SHIFT,
+                id: order.map_or(Last::NO_ID, |order| u64::from(order as u32) << LAST_ORDER_SHIFT),
                 value: value.unwrap_or(sum),
             });
         }

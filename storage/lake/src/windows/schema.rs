@@ -12,8 +12,8 @@ pub const VERSION_KEY: &str = "tallymesh.version";
 /// Metadata key for the position of the file's keys: offset, compressed and uncompressed length in
 /// bytes, as `4+12/40`.
 pub const KEYS_KEY: &str = "tallymesh.keys";
-/// Number of low bits of the event id that are not stored. The id breaks ties: of two values with
-/// the same millisecond, the one with the higher id is the last.
+/// Number of low bits of the event id that are not stored. Only values that were counted before log
+/// format 27 have one, to break ties. For all others, `value_last_order` is null.
 pub const LAST_ORDER_SHIFT: u32 = 48;
 /// Selects which of the remaining bits of the id are written. With few distinct values the column
 /// has a small dictionary, which saves a byte per window. Older files have all bits.

@@ -32,7 +32,6 @@ pub(crate) struct Needs {
     /// Events that arrived after this time do not count, UTC milliseconds.
     pub as_of_ms: i64,
     pub values: bool,
-    pub numbers: bool,
     pub users: Option<IdentityKeys>,
     pub sessions: Option<IdentityKeys>,
 }
@@ -66,7 +65,6 @@ impl PinnedRaw {
             arrivals: &arrivals,
             taken: &self.taken,
             needs_values: needs.values,
-            needs_numbers: needs.numbers,
             users: needs.users,
             sessions: needs.sessions,
             should_stop,
@@ -242,7 +240,6 @@ impl Batches<'_> {
             let row = Row {
                 bucket,
                 time_ms,
-                number,
                 user: counted.users.map_or(0, |_| batch.users[place].to_native()),
                 session: counted.sessions.map_or(0, |_| batch.sessions[place].to_native()),
                 value: if counted.needs_values {

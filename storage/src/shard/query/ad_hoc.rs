@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::aggregate::{Accumulator, Wants};
+use tallymesh_protocol::aggregate::{Accumulator, Last, Wants};
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::Event;
@@ -158,7 +158,6 @@ impl Counter<'_> {
             deciding: self.matcher.deciding(read.fields.len()).filter(|_| !read.is_exact)?,
             as_of_ms: read.as_of_ms.unwrap_or(i64::MAX),
             values: self.needs_values && self.has_own_value,
-            numbers: wants.last,
             users: identities.filter(|_| wants.users && read.users_of.is_none()),
             sessions: identities.filter(|_| wants.sessions),
         })
@@ -197,10 +196,10 @@ impl Tally for Counter<'_> {
         let value = value.filter(|value| self.needs_values && value.is_finite());
         let cell = self.cells.cell(group, row.bucket)?;
         if row.weight == WEIGHT_ONE {
-            cell.add(self.wants, row.time_ms, row.number, user, row.session, value);
+            cell.add(self.wants, row.time_ms, Last::NO_ID, user, row.session, value);
         } else {
             let mut one = Accumulator::default();
-            one.add(self.wants, row.time_ms, row.number, user, row.session, value);
+            one.add(self.wants, row.time_ms, Last::NO_ID, user, row.session, value);
             one.weigh(row.weight);
             cell.merge(&one);
         }
@@ -219,7 +218,6 @@ impl Tally for Counter<'_> {
         let row = Row {
             bucket,
             time_ms,
-            number: raw.number,
             user: verdict.user,
             session: keys.zip(event.session_id.as_ref()).map_or(0, |(keys, id)| keys.session(id)),
             value: event.value.unwrap_or(NO_VALUE),

@@ -1,5 +1,6 @@
 //! Builds a block from windows that are added in the order of start and key.
 
+use tallymesh_protocol::aggregate::Last;
 use tallymesh_protocol::time::Grain;
 
 use super::columns::{Bits, Columns, Packed, Weighted, WindowWeights};
@@ -109,12 +110,14 @@ impl BlockBuilder {
             self.valued.reserve(windows);
             self.sums.reserve(windows);
             self.last_offsets.reserve(windows);
-            self.last_ids.reserve(windows);
         }
         self.valued.push(self.keys.len() as u32 - 1);
         self.sums.push(value);
         self.last_offsets.push((time_ms - self.start_ms) as u32);
-        self.last_ids.push(id);
+        if id != Last::NO_ID {
+            self.last_ids.resize(self.sums.len() - 1, Last::NO_ID);
+            self.last_ids.push(id);
+        }
     }
 
     /// Adds a window of one row with weight 1.
@@ -185,7 +188,8 @@ impl BlockBuilder {
             + 12 * self.keys.len()
             + self.users.bytes()
             + self.sessions.bytes()
-            + 24 * self.sums.len()
+            + 16 * self.sums.len()
+            + 8 * self.last_ids.len()
             + 40 * self.mins.len()
             + 8 * self.bins.len()
             + 16 * self.weighted.len()

@@ -300,6 +300,7 @@ pub(in crate::windows) struct Columns {
     pub sums: Vec<f64>,
     /// Time of the last value, in milliseconds since the start of the window.
     pub last_offsets: Packed,
+    /// Ends after the last window whose value has an id, so it is usually empty.
     pub last_ids: Vec<u64>,
     /// The windows that have several values or have weights, indexed by their rank among the
     /// windows with values. For all other windows, the sum is also the minimum, maximum and last
@@ -455,7 +456,8 @@ impl ArchivedColumns {
             .several
             .checked_members(valued)
             .ok_or("the set of windows with several values is malformed")?;
-        if [self.sums.len(), self.last_offsets.len(), self.last_ids.len()] != [valued; 3] {
+        if [self.sums.len(), self.last_offsets.len()] != [valued; 2] || self.last_ids.len() > valued
+        {
             return Err("value columns differ in length");
         }
         let grain_ms = self.grain().ms() as u64;

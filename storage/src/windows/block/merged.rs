@@ -175,7 +175,7 @@ impl Merged {
         self.sum += sum;
         self.min = self.min.min(min);
         self.max = self.max.max(max);
-        if (last.time_ms, last.id) > (self.last.time_ms, self.last.id) || self.last.value.is_nan() {
+        if last.follows(&self.last) || self.last.value.is_nan() {
             self.last = last;
         }
     }

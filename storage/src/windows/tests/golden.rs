@@ -1,9 +1,9 @@
 //! Blocks written by every build since version 2 must stay readable. Never edit the golden file; a
 //! new format version adds another one.
 
-use super::*;
+use tallymesh_protocol::aggregate::Last;
 
-const GOLDEN: &[u8] = include_bytes!("../../../testdata/window-block-v2.bin");
+use super::*;
 
 /// Rows and their weights.
 fn golden_rows() -> (Vec<OpenRow>, Vec<u64>) {
@@ -30,14 +30,21 @@ fn golden_rows() -> (Vec<OpenRow>, Vec<u64>) {
     (rows, weights)
 }
 
-#[test]
-fn a_block_of_version_2_is_still_read() {
-    let mut aligned = AlignedVec::<16>::new();
-    aligned.extend_from_slice(GOLDEN);
-    let block = Block::open(Bytes::from_owner(aligned)).expect("golden");
+/// Checks that the rows are written as in a golden file, and that it is read as these rows.
+fn check(version: u8, rows: Vec<OpenRow>, weights: Vec<u64>) {
+    let path = format!("{}/testdata/window-block-v{version}.bin", env!("CARGO_MANIFEST_DIR"));
+    let written = make::seal(T0, &rows, &weights, 60).bytes().clone();
+    if std::env::var_os("TALLYMESH_WRITE_GOLDEN").is_some() {
+        std::fs::write(&path, &written).expect("write");
+    }
+    let golden = std::fs::read(path).expect("golden");
+    assert!(
+        written == golden && golden[4] == version,
+        "the layout changed: raise BLOCK_VERSION, keep reading the old ones, add a file"
+    );
+    let block = Block::open(Bytes::from(golden)).expect("golden");
     assert_eq!((block.grain, block.partition_ms, block.windows()), (Grain::Minute, T0, 6));
     let mut store = WindowStore::new(settings());
-    let (rows, weights) = golden_rows();
     let row = |(r, weight): (OpenRow, u64)| Row {
         key: r.key,
         time_ms: T0 + i64::from(r.offset_ms),
@@ -57,20 +64,17 @@ fn a_block_of_version_2_is_still_read() {
 }
 
 #[test]
-fn the_writer_still_writes_version_2() {
+fn a_block_with_all_ids_is_still_version_2() {
     let (rows, weights) = golden_rows();
-    let bytes = make::seal(T0, &rows, &weights, 60).bytes().clone();
-    if std::env::var_os("TALLYMESH_WRITE_GOLDEN").is_some() {
-        std::fs::write(
-            concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/window-block-v2.bin"),
-            &bytes,
-        )
-        .expect("write");
-    }
-    assert!(
-        bytes == GOLDEN,
-        "the layout changed: raise BLOCK_VERSION, keep reading version 2, add a file"
-    );
+    check(2, rows, weights);
+}
+
+#[test]
+fn a_block_with_ids_for_only_some_values_is_version_3() {
+    let (mut rows, weights) = golden_rows();
+    // Of three windows with values, only the second keeps its id.
+    rows.iter_mut().filter(|row| row.id != 6).for_each(|row| row.id = Last::NO_ID);
+    check(3, rows, weights);
 }
 
 #[test]

@@ -105,7 +105,6 @@ impl ParquetEvents {
             let row = Row {
                 bucket,
                 time_ms,
-                number,
                 user: plain.users.get(at).copied().unwrap_or_default(),
                 session: plain.sessions.get(at).copied().unwrap_or_default(),
                 value: plain.values.get(at).copied().unwrap_or(NO_VALUE),
@@ -256,7 +255,7 @@ impl Plain {
         if all.weights.contains(&0) {
             return Err(invalid("a weight is out of range"));
         }
-        if counted.needs_numbers || !counted.taken.is_empty() {
+        if !counted.taken.is_empty() {
             all.numbers = cells::<Int64Type, _>(group, usual("number")?, rows, 0, |n| *n as u64)?;
         }
         if counted.needs_values {

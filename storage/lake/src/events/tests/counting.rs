@@ -353,7 +353,6 @@ fn one_event_of_each_kind_in_a_file_is_judged() {
         arrivals: &|name| if name == "e1" { 0..i64::MAX } else { 0..0 },
         taken: &Numbers::default(),
         needs_values: false,
-        needs_numbers: false,
         users: None,
         sessions: None,
         should_stop: &|| false,

@@ -172,8 +172,8 @@ impl Columns {
         self.value_last.push(last.filter(|_| says_more).map(|last| last.value));
         // The difference is less than a day.
         self.value_last_after.push(last.map(|last| last.time_ms.saturating_sub(start_ms) as i32));
-        self.value_last_order
-            .push(last.map(|last| (last.id >> LAST_ORDER_SHIFT) as i32 & LAST_ORDER_MASK));
+        let id = last.map(|last| last.id).filter(|id| *id != Last::NO_ID);
+        self.value_last_order.push(id.map(|id| (id >> LAST_ORDER_SHIFT) as i32 & LAST_ORDER_MASK));
     }
 
     #[inline]

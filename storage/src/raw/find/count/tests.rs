@@ -67,7 +67,6 @@ fn count(store: &RawStore, property: &str) -> Result<u32, ScanStopped> {
         deciding: Deciding { properties: vec![property.to_owned()], ..Deciding::default() },
         as_of_ms: i64::MAX,
         values: false,
-        numbers: false,
         users: None,
         sessions: None,
     };

@@ -69,7 +69,7 @@ impl PlainRow {
             let all = self.values.get_or_insert(PlainValues { count: 0, sum: 0.0, min, max, last });
             (all.count, all.sum) = (all.count + new.count, all.sum + new.sum);
             (all.min, all.max) = (all.min.min(min), all.max.max(max));
-            if (last.time_ms, last.id) > (all.last.time_ms, all.last.id) {
+            if last.follows(&all.last) {
                 all.last = last;
             }
             part.bins(&new, |bin, count| self.bins.push((bin, count)));
