@@ -58,6 +58,15 @@ impl Attempts {
     }
 }
 
+/// What asking other members for snapshots has shown.
+#[derive(Default)]
+struct Sources {
+    /// Members that were waited for in vain in this round. They are asked last for other shards.
+    hanging: BTreeSet<u64>,
+    /// Shards for which the log has said that nobody gives one.
+    lacking: BTreeSet<ShardId>,
+}
+
 /// Keeps comparing replicas, also during a repair, because the result decides which replica may
 /// lead.
 pub async fn run_comparison(cluster: Cluster, mut context: Context) {
@@ -69,16 +78,18 @@ pub async fn run_comparison(cluster: Cluster, mut context: Context) {
 
 /// Repairs wrong replicas one after the other. Fetching a snapshot may take long.
 pub async fn run_repair(cluster: Cluster, mut context: Context) {
-    let mut attempts = Attempts::default();
+    let (mut attempts, mut sources) = (Attempts::default(), Sources::default());
     while context.pause(COMPARE_INTERVAL).await {
         for (shard, difference) in cluster.unequal() {
             if !difference.right.is_empty() && difference.odd.contains(&cluster.inner.me) {
                 repair_replica(&cluster, shard, &difference, &mut attempts, &mut context).await;
             }
         }
+        sources.hanging.clear();
+        sources.lacking.retain(|shard| cluster.local().needs_rebuild(*shard));
         for shard in (0..cluster.local().count()).map(ShardId) {
             if cluster.local().needs_rebuild(shard) && attempts.may_begin(shard, cluster.now()) {
-                rebuild_stopped(&cluster, shard, &mut attempts, &mut context).await;
+                rebuild_stopped(&cluster, shard, &mut attempts, &mut sources, &mut context).await;
             }
         }
     }
@@ -89,6 +100,7 @@ async fn rebuild_stopped(
     cluster: &Cluster,
     shard: ShardId,
     attempts: &mut Attempts,
+    known: &mut Sources,
     context: &mut Context,
 ) {
     let (state, connected) = (cluster.state(), cluster.connected());
@@ -96,11 +108,17 @@ async fn rebuild_stopped(
     // All members are asked, because the placement says only where replicas should be.
     let is_source = |member: u64| member != cluster.me() && connected.contains(&member);
     let mut sources = Vec::from_iter(state.present().filter(|(member, _)| is_source(*member)));
-    sources.sort_by_key(|(member, _)| Some(*member) != leader);
+    sources.sort_by_key(|(member, _)| (known.hanging.contains(member), Some(*member) != leader));
     let mut has_tried = false;
     for (number, member) in sources {
         let asked = cluster.ask(number, Ask::Snapshot { shard: shard.0 }, SNAPSHOT_TIMEOUT);
-        let Some(Ok(manifest)) = context.wait(asked).await else { continue };
+        let began = cluster.now();
+        let Some(Ok(manifest)) = context.wait(asked).await else {
+            if cluster.now() >= began + SNAPSHOT_TIMEOUT / 2 {
+                known.hanging.insert(number);
+            }
+            continue;
+        };
         has_tried = true;
         let rebuilt = async {
             let rebuild = cluster.local().begin_rebuild(shard, manifest).await?;
@@ -118,6 +136,8 @@ async fn rebuild_stopped(
     // Waiting for another replica to come back costs nothing, so it causes no backoff.
     if has_tried {
         attempts.ended(shard, cluster.now());
+    } else if known.lacking.insert(shard) {
+        tracing::warn!(%shard, "no other replica can rebuild this damaged one yet; still asking");
     }
 }
 
