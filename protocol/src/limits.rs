@@ -100,6 +100,11 @@ pub const EVENTS_CELLS_MAX: usize = 200_000;
 /// Maximum number of groups per shard in a query that reads raw events. Further groups are counted
 /// as `__other__`.
 pub const EVENTS_GROUPS_MAX: usize = 50_000;
+/// Maximum size of the texts of a shard's groups in a query about people, in bytes.
+pub const JOURNEY_GROUPS_BYTES_MAX: usize = 4 << 20;
+/// Number of groups beyond [`EVENTS_GROUPS_MAX`] that are kept because they have the most events,
+/// and of those with the greatest values.
+pub const EVENTS_LARGE_GROUPS_MAX: usize = 5_000;
 /// Maximum number of groups that a query with `top` returns separately.
 pub const GROUPS_APART_MAX: usize = 1_000;
 /// Maximum number of `group_by` dimensions in a query.

@@ -11,6 +11,7 @@ use tallymesh_protocol::event::Event;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::encode_dimension;
+use tallymesh_protocol::limits::{EVENTS_GROUPS_MAX, JOURNEY_GROUPS_BYTES_MAX};
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRead};
 use tallymesh_protocol::query::journeys::{FoundRows, Kind, Named, Others, ShardRowsQuery};
@@ -21,10 +22,6 @@ use crate::windows::ScanStopped;
 
 /// Maximum amount of data that one query may read from a shard, in stored bytes.
 pub const READ_BYTES_MAX: u64 = 1 << 30;
-/// Maximum number of distinct groups in a shard's answer, and maximum size of their texts in bytes.
-/// Further groups are combined into the group `__other__`.
-const GROUPS_MAX: usize = 10_000;
-const GROUPS_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of ids listed in one answer.
 const NAMES_MAX: usize = 10_000;
 /// Number of rows for which memory is reserved at a time.
@@ -81,7 +78,9 @@ impl Groups {
         if let Some(number) = self.numbers.get(&self.key) {
             return *number;
         }
-        if self.all.len() >= GROUPS_MAX || self.bytes + self.key.len() > GROUPS_BYTES_MAX {
+        if self.all.len() >= EVENTS_GROUPS_MAX
+            || self.bytes + self.key.len() > JOURNEY_GROUPS_BYTES_MAX
+        {
             return *self.other.get_or_insert_with(|| {
                 self.all.push(vec![Some(OTHER.to_owned()); fields]);
                 self.all.len() as u32
@@ -252,7 +251,7 @@ pub fn gather(
         scanned_bytes,
         nameless,
         has_read_files,
-        is_cut,
+        is_cut: is_cut || groups.other.is_some(),
         is_by_session: asked.is_by_session,
     })
 }

@@ -210,7 +210,12 @@ impl KnownRows {
         made?;
         self.join_small(pinned);
 
-        let Meant { meanings, groups, is_cut } = asked.meant(self.kinds.all(), &self.properties);
+        let Meant { meanings, groups, is_cut, has_overflowed } =
+            asked.meant(self.kinds.all(), &self.properties);
+        if has_overflowed {
+            // These are the groups of all cached times. The range that is asked may have few.
+            return Ok(None);
+        }
         let meanings: Arc<[Meaning]> = meanings.into();
         let source = |known: &Known, is_final| {
             let Known { run, number, .. } = known;

@@ -142,7 +142,8 @@ export function covered(receipt: JourneyReceipt, tz: string): { text: string; is
       `events are kept from ${moment(Date.parse(since), tz)} on`,
     sampled < 1 && `of some of these events ${percent(sampled)} are kept`,
   ].filter((text) => text !== false);
-  if (!receipt.complete && wrong.length === 0) wrong.push("some events of this time are missing");
+  if (!receipt.complete && wrong.length === 0)
+    wrong.push("some events of this time are missing, or have too many groups");
   const told = [
     ...wrong,
     `people who began from ${moment(Date.parse(receipt.from), tz)} on`,

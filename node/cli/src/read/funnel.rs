@@ -293,7 +293,8 @@ pub(super) fn footer(receipt: &JourneyReceipt) -> String {
     if !receipt.complete && parts.len() == 1 {
         parts.push(
             "INCOMPLETE: some of these events were lost, or had more properties than can be kept, \
-             or logins outside the range are unknown (query.login_reach)"
+             or logins outside the range are unknown (query.login_reach), or there are too many \
+             groups (__other__)"
                 .to_owned(),
         );
     }

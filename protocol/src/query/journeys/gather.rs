@@ -12,9 +12,13 @@ use tallymesh_journeys::{Blocks, Link, Meaning, People, Row, Source, ToJoin, use
 
 pub use links::WantedLinks;
 
+use crate::cardinality::OTHER;
 use crate::filter::Filter;
 use crate::query::GroupKey;
 use crate::query::events::{Place, ShardEventsQuery};
+
+/// Maximum number of groups of all shards together. A funnel needs some 500 bytes for each.
+const ALL_GROUPS_MAX: usize = 250_000;
 
 /// Selects the events for one part of a query, such as a funnel step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +104,7 @@ pub struct FoundRows {
     /// Whether history files were read.
     pub has_read_files: bool,
     /// Whether the query needs properties that were too long to be stored, or rows or links that
-    /// are missing.
+    /// are missing, or has more groups than can be told apart.
     pub is_cut: bool,
     /// Tells the requesting node that [`ShardRowsQuery::is_by_session`] was honoured. Older builds
     /// ignore that flag, and return rows by person.
@@ -192,7 +196,11 @@ impl Gathering {
         found.is_cut |= more.is_cut;
     }
 
-    fn number(&mut self, group: GroupKey) -> u32 {
+    fn number(&mut self, mut group: GroupKey) -> u32 {
+        if self.numbers.len() >= ALL_GROUPS_MAX && !self.numbers.contains_key(&group) {
+            self.found.is_cut = true;
+            group.fill(Some(OTHER.to_owned()));
+        }
         let groups = &mut self.found.groups;
         *self.numbers.entry(group).or_insert_with_key(|group| {
             groups.push(group.clone());

@@ -12,13 +12,12 @@ use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
 use crate::filter::Filter;
 use crate::key::{DEFAULT_DIMENSIONS, KeyView};
+use crate::limits::{EVENTS_GROUPS_MAX, JOURNEY_GROUPS_BYTES_MAX};
 use crate::query::GroupKey;
 
 /// Maximum number of properties that can distinguish kinds. Queries that need more read events one
 /// by one.
 const PROPERTIES_MAX: usize = 3;
-/// Maximum number of groups per shard. Further ones are counted as `__other__`.
-const GROUPS_MAX: usize = 10_000;
 
 /// The values that all events of a kind share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +38,8 @@ pub struct Meant {
     pub groups: Vec<GroupKey>,
     /// Whether the query needs properties that were not stored.
     pub is_cut: bool,
+    /// Whether there were too many groups, so that some have become `__other__`.
+    pub has_overflowed: bool,
 }
 
 /// Index of a value in the `texts` of a kind, or `None` for the event name.
@@ -130,7 +131,7 @@ impl ShardRowsQuery {
             self.patterns.iter().map(|pattern| placed(&pattern.filters)).collect();
         let groups_at: Vec<Place> =
             self.groups.iter().map(|name| place(name, properties)).collect();
-        let (mut meant, mut numbers) = (Meant::default(), HashMap::new());
+        let (mut meant, mut numbers) = (Meant::default(), GroupNumbers::default());
         for kind in kinds {
             let has_name = |names: &Option<BTreeSet<String>>| {
                 names.as_ref().is_none_or(|names| names.contains(&kind.name))
@@ -147,11 +148,7 @@ impl ShardRowsQuery {
                 let texts = || groups_at.iter().map(|place| kind.text(*place));
                 let is_wanted = fits != 0 || self.others != Others::None;
                 let context = if is_wanted && texts().any(|text| text.is_some()) {
-                    group(
-                        &mut meant.groups,
-                        &mut numbers,
-                        texts().map(|text| text.map(str::to_owned)).collect(),
-                    )
+                    numbers.of(&mut meant, texts().map(|text| text.map(str::to_owned)).collect())
                 } else {
                     0
                 };
@@ -168,16 +165,27 @@ impl ShardRowsQuery {
     }
 }
 
-fn group(groups: &mut Vec<GroupKey>, numbers: &mut HashMap<GroupKey, u32>, texts: GroupKey) -> u32 {
-    let texts = if numbers.len() < GROUPS_MAX || numbers.contains_key(&texts) {
-        texts
-    } else {
-        vec![Some(OTHER.to_owned()); texts.len()]
-    };
-    *numbers.entry(texts).or_insert_with_key(|texts| {
-        groups.push(texts.clone());
-        groups.len() as u32
-    })
+#[derive(Default)]
+struct GroupNumbers {
+    numbers: HashMap<GroupKey, u32>,
+    bytes: usize,
+}
+
+impl GroupNumbers {
+    /// The number of a group, which is added to `meant` if it is new.
+    fn of(&mut self, meant: &mut Meant, mut texts: GroupKey) -> u32 {
+        let is_full =
+            self.numbers.len() >= EVENTS_GROUPS_MAX || self.bytes >= JOURNEY_GROUPS_BYTES_MAX;
+        if is_full && !self.numbers.contains_key(&texts) {
+            meant.has_overflowed = true;
+            texts.fill(Some(OTHER.to_owned()));
+        }
+        *self.numbers.entry(texts).or_insert_with_key(|texts| {
+            self.bytes += texts.iter().flatten().map(String::len).sum::<usize>();
+            meant.groups.push(texts.clone());
+            meant.groups.len() as u32
+        })
+    }
 }
 
 #[cfg(test)]

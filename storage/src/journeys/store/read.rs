@@ -67,8 +67,10 @@ impl PinnedJourneys {
             return self.find_links(asked, wanted);
         }
         let mut gone_ms = self.head.gone_ms.max(self.table.gone_ms);
+        let mut lacks_groups = false;
         let mut table_of = |parcel, kinds: &[KindSaid], runs: Vec<NumberedRun>| {
-            let Meant { meanings, groups, .. } = asked.meant(kinds, &[]);
+            let Meant { meanings, groups, has_overflowed, .. } = asked.meant(kinds, &[]);
+            lacks_groups |= has_overflowed;
             if let Some(own) = &self.own {
                 let needed = kinds.iter().zip(&meanings).filter(|(_, meaning)| meaning.is_some());
                 // A name whose events have all expired may have no kind.
@@ -94,7 +96,8 @@ impl PinnedJourneys {
             || !asked.groups.is_empty()
             || asked.patterns.iter().any(|pattern| !pattern.filters.is_empty());
         let doubts = [self.head.doubtful, self.head.blurred.filter(|_| needs_dimensions)];
-        let is_doubtful = doubts.into_iter().flatten().any(|times| is_asked(asked, times));
+        let is_doubtful =
+            lacks_groups || doubts.into_iter().flatten().any(|times| is_asked(asked, times));
         Ok(StoredRows { state: RowsState { gone_ms, is_doubtful, ..self.state() }, tables })
     }
 
