@@ -141,7 +141,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   if (kept < 1) exact.push(`Only ${percent(kept)} of the events were kept; figures are scaled up.`);
   if (other > 0) {
     exact.push(
-      `${percent(other)} of the events are beyond the metric's budget of groups and stand in __other__.`,
+      `${percent(other)} of the events are beyond the limit of groups and stand in __other__.`,
     );
   }
   const age = largest(told, (r) => Math.max(r.freshness_ms ?? 0, r.cache_age_ms ?? 0));

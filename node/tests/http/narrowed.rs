@@ -12,7 +12,7 @@ use super::harness::{TestNode, answer, in_time};
 /// A marker contained in every name that restricted keys must not see.
 const NAME: &str = "zebra";
 /// A source that restricted keys must not see.
-const SOURCE: &str = "lion";
+const SOURCE: &str = "okapi";
 /// Weight of each of the two events from the hidden source.
 const WEIGHT: u64 = 864_209;
 
@@ -37,7 +37,7 @@ const QUESTIONS: [&str; 15] = [
     "metric=open&range=1h&filter=source:web",
     "metric=open&range=1h&filter=source:web&group_by=country_code",
     "metric=open&range=1h&filter=source:web&group_by=shade",
-    "metric=open&range=1h&filter=source:lion",
+    "metric=open&range=1h&filter=source:okapi",
     "metric=open&range=1h&compare=day&running=total&step=5m",
     "metric=open&range=1h&agg=users&exact=1",
     "metric=open&range=1h&format=csv",
@@ -102,7 +102,7 @@ fn asked(method: &str, path: &str, now_s: i64) -> Option<Vec<(String, Option<Val
             "/v1/named/zebr_daily",
             "/v1/named/daily",
         ]),
-        ("GET", "/api/metrics/daily") => with(&["", "source=lion"]),
+        ("GET", "/api/metrics/daily") => with(&["", "source=okapi"]),
         ("GET", "/metrics") => with(&[
             "",
             "name=*&range=1h",

@@ -48,7 +48,12 @@ pub fn events_behind(
     match definitions.get(metric) {
         _ if metric == "*" => (None, Vec::new()),
         Some(defined) => {
-            let filters = defined.filters.iter().map(|(_, filter)| filter.clone()).collect();
+            let mut filters =
+                Vec::from_iter(defined.filters.iter().map(|(_, filter)| filter.clone()));
+            for filter in filters.iter_mut().filter(|filter| filter.is_on_event_id()) {
+                // The metric has counted by the property alone.
+                filter.dimension.insert_str(0, "properties.");
+            }
             (Some(defined.definition.event.iter().cloned().collect()), filters)
         }
         None => (Some(BTreeSet::from([metric.to_owned()])), Vec::new()),

@@ -304,8 +304,13 @@ impl PreparedQuery {
             return Vec::new();
         };
         let merged = ranked.merged();
+        // Raw events overflow only while they are ranked, so that group would be empty afterwards.
+        let has_overflow = self.reads_events() && merged.other.counted > 0;
+        let is_other = |group: &GroupKey| group.iter().all(|text| text.as_deref() == Some(OTHER));
+        let overflow = merged.groups.iter().position(|group| has_overflow && is_other(group));
+        let cells = merged.cells.iter().filter(|cell| Some(cell.group as usize) != overflow);
         let mut ranks: Vec<(Option<f64>, u32)> =
-            merged.cells.iter().map(|cell| (value_of(first, &cell.values), cell.group)).collect();
+            cells.map(|cell| (value_of(first, &cell.values), cell.group)).collect();
         // Groups without a value come last, as always.
         ranks.sort_by(|a, b| {
             let by_value = match (a.0, b.0) {

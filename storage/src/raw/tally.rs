@@ -5,6 +5,7 @@
 //! numbers of all the others. What a filter or a group means is decided in one place, from whole
 //! events, wherever they are stored. Verdicts are forgotten when the query ends.
 
+use std::num::NonZeroU64;
 use std::ops::Range;
 
 use tallymesh_protocol::event::Event;
@@ -21,8 +22,8 @@ use crate::windows::ScanStopped;
 pub struct Verdict {
     /// `None` if the event fails a filter.
     pub(crate) group: Option<u32>,
-    /// Whether there were too many groups for the event to get its own.
-    pub(crate) is_beyond: bool,
+    /// The hash of the event's own group, if there were too many groups for it to get that.
+    pub(crate) overflow: Option<NonZeroU64>,
     pub(crate) value: Option<f64>,
     pub(crate) user: u64,
 }

@@ -207,9 +207,9 @@ async fn csv(client: &Client, args: &QueryArgs) -> Result<(), CliError> {
         let page = response.text().await.map_err(|e| client.transport_error(&e))?;
         print_text(if is_first { &page } else { without_header(&page) })?;
         let receipt = receipt.and_then(|text| serde_json::from_str::<Receipt>(&text).ok());
-        if let Some(receipt) =
-            receipt.filter(|receipt| is_first && (!receipt.complete || receipt.rounded))
-        {
+        if let Some(receipt) = receipt.filter(|receipt| {
+            is_first && (!receipt.complete || receipt.rounded || receipt.other_share > 0.0)
+        }) {
             eprintln!("{}", footer(&receipt));
         }
         let Some(cursor) = cursor else { return Ok(()) };
@@ -397,7 +397,9 @@ fn footer(receipt: &Receipt) -> String {
         (false, true) if !receipt.uncounted.is_empty() => {
             "INCOMPLETE: events arrived before the metric was defined".to_owned()
         }
-        (false, true) => "INCOMPLETE: the range begins before the retention".to_owned(),
+        (false, true) => {
+            "INCOMPLETE: the range begins before the retention, or events exceed a limit".to_owned()
+        }
         (false, false) => {
             format!("INCOMPLETE: {} of {} shards answered", shards.answered, shards.asked)
         }

@@ -11,6 +11,7 @@ use tallymesh_protocol::query::answer::Answer;
 use tallymesh_protocol::query::events::{FoundEvent, Place, ShardEventsQuery};
 use tallymesh_protocol::query::prepared::PreparedQuery;
 use tallymesh_protocol::query::request::{MetricSelector, Partial};
+use tallymesh_protocol::time::DAY_MS;
 
 use super::Run;
 
@@ -20,6 +21,8 @@ const ALWAYS_KNOWN: &[FieldRef] =
 
 /// Number of events that are sampled to find out which property names exist.
 const SAMPLED_EVENTS: usize = 100;
+/// How far before and after the range a property is looked for, in milliseconds.
+const NEARBY_MS: i64 = 30 * DAY_MS;
 /// Values that count events or people instead of reading a property.
 const COUNT_LABELS: [&str; 6] = ["count", "events", "users", "unique", "sessions", "people"];
 /// Maximum number of property names in an error message.
@@ -30,7 +33,7 @@ impl Run {
     /// them.
     ///
     /// # Errors
-    /// 422 for a property that no event in the range has, with the most similar one.
+    /// 422 for a property that no event in or near the range has, with the most similar one.
     pub(super) async fn check_names(
         &self,
         prepared: &PreparedQuery,
@@ -53,7 +56,8 @@ impl Run {
             .zip(prepared.group_names())
             .filter(|(_, name)| has_none || is_null(name))
             .map(|(field, _)| ("group_by", field));
-        let filtered = read.filters.iter().filter(|filter| !filter.is_on_event_id());
+        // Only names from the query are checked, not those from the definition of its metric.
+        let filtered = prepared.query.filters.iter().filter(|filter| !filter.is_on_event_id());
         let filtered = filtered.map(|filter| ("filter", &filter.dimension));
         let has_no = |is_wanted: fn(&str) -> bool| {
             let mut values = answer
@@ -63,8 +67,11 @@ impl Run {
                 .filter(|(label, _)| is_wanted(label));
             values.all(|(_, value)| value.is_none_or(|value| value == 0.0))
         };
-        let value = [("agg", &read.value)]
-            .into_iter()
+        let value = prepared
+            .query
+            .value
+            .iter()
+            .map(|field| ("agg", field))
             .filter(|_| has_no(|label| !COUNT_LABELS.contains(&label)));
         let users = read
             .users_of
@@ -98,11 +105,31 @@ impl Run {
         for (parameter, name) in doubtful {
             let says_it = Filter::none_of(name, [None]);
             let saying = ShardEventsQuery { filters: vec![says_it], limit: 1, ..all.clone() };
-            if self.found(&saying).await.is_some_and(|found| found.is_empty()) {
+            if self.found(&saying).await.is_some_and(|found| found.is_empty())
+                && !self.occurs_nearby(prepared, saying).await
+            {
                 return Err(unknown_property(parameter, name, &some));
             }
         }
         Ok(())
+    }
+
+    /// Whether a matching event is found around the time that is asked, or in the compared range. A
+    /// coupon that nobody has used today is no mistake.
+    async fn occurs_nearby(&self, prepared: &PreparedQuery, asked: ShardEventsQuery) -> bool {
+        let (from_ms, to_ms) = (asked.from_ms, asked.before.time_ms);
+        let compared = prepared.earlier.iter().map(|of| of.reads().from_ms..of.reads().to_ms);
+        for times in compared.chain([from_ms - NEARBY_MS..from_ms, to_ms..to_ms + NEARBY_MS]) {
+            let before = Place { time_ms: times.end, ..asked.before };
+            let asked = ShardEventsQuery { from_ms: times.start, before, ..asked.clone() };
+            // Part of the time is left for the error, which helps more than a timeout.
+            let router = &self.service().shared.router;
+            let answers = router.find_events(&asked, self.left() / 2, Partial::Allow).await;
+            if answers.iter().flat_map(|(_, found)| found).any(|found| !found.events.is_empty()) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Finds matching events. `None` if the search was incomplete.

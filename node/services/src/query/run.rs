@@ -158,7 +158,7 @@ impl Run {
     async fn answer_as_planned(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         // All parts of a formula show the same top groups, ranked by the first part.
         let ranked = prepared.parts().first().unwrap_or(prepared);
-        let mut gaps = Vec::new();
+        let (mut gaps, mut unranked) = (Vec::new(), 0.0);
         let leaders = match ranked.ranking().map(Arc::new) {
             None => None,
             Some(ranking) => {
@@ -166,7 +166,7 @@ impl Run {
                 let (ranks, _) = asked.map_err(|problem| {
                     if prepared.parts().is_empty() { problem } else { in_formula(problem) }
                 })?;
-                gaps = ranks.gaps().to_vec();
+                (gaps, unranked) = (ranks.gaps().to_vec(), ranks.merged().other_share());
                 Some(ranked.leaders(&ranks))
             }
         };
@@ -174,8 +174,9 @@ impl Run {
             None => prepared.clone(),
             Some(leaders) => Arc::new(prepared.telling_apart(leaders)),
         };
-        // A file may have come back since the groups were ranked without it.
-        let with_gaps = |mut answer: Answer| {
+        let as_ranked = |mut answer: Answer| {
+            answer.receipt.other_share = answer.receipt.other_share.max(unranked);
+            // A file may have come back since the groups were ranked without it.
             if !gaps.is_empty() && answer.receipt.archived.is_empty() {
                 answer.receipt.complete = false;
                 answer.receipt.archived = gap::bounded(gaps, GAPS_MAX);
@@ -183,7 +184,7 @@ impl Run {
             answer
         };
         if prepared.parts().is_empty() {
-            return self.answer_one_metric(&led(prepared)).await.map(with_gaps);
+            return self.answer_one_metric(&led(prepared)).await.map(as_ranked);
         }
         let mut answers = Vec::with_capacity(prepared.parts().len());
         // Query the parts one after the other: if one part counts a subset of the next, events that
@@ -193,7 +194,7 @@ impl Run {
         }
         let rows: usize = answers.iter().map(|answer| answer.data.len()).sum();
         let formula = prepared.clone();
-        offload(rows > INLINE_CELLS_MAX, move || formula.combine(answers)).await.map(with_gaps)
+        offload(rows > INLINE_CELLS_MAX, move || formula.combine(answers)).await.map(as_ranked)
     }
 
     /// Answers a query that is not a formula.

@@ -1,6 +1,8 @@
 //! Reading single events: as many as were counted, each once, complete, and only those of the
 //! caller.
 
+mod agreement;
+
 use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{Keep, Period};

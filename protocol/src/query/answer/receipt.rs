@@ -118,7 +118,8 @@ pub struct Receipt {
     /// events, the true count is between c and c / (1 - share). The share is 0 if the result does
     /// not depend on anything that was not stored: a metric's total is exact regardless of the
     /// budget, as long as its name was always stored. For a comparison, this is the larger share of
-    /// the two ranges.
+    /// the two ranges. Raw events with over 50,000 groups in a shard overflow, too. Named groups
+    /// may lack some of these events; with `top`, raw events are only missing from the ranking.
     pub other_share: f64,
     /// Where the data was read from. Aggregated windows are `hot` (in memory), `warm` (in files
     /// beside the shards) or `cold` (in files of the store). `raw` stands for raw events, and

@@ -80,6 +80,11 @@ pub(crate) fn combine(
     let is_complete = answers
         .iter()
         .all(|Answer { receipt, .. }| receipt.complete || (has_steps && receipt.lacks_only_gaps));
+    // A group that one part lacks may have overflowed there.
+    let has_overflow = parts
+        .iter()
+        .zip(&answers)
+        .any(|(part, answer)| part.reads_events() && answer.receipt.other_share > 0.0);
     let in_gaps = times_in_gaps(parts, &answers, |part| Some(&part.current));
     let earlier_in_gaps = times_in_gaps(parts, &answers, |part| part.earlier.as_ref());
     // Steps begin on whole seconds, so their timestamps can be compared as text.
@@ -95,7 +100,7 @@ pub(crate) fn combine(
         let has_begun = place.0.is_none_or(|time| time <= now.as_str());
         let side = |of: fn(&Row) -> Option<&Values>, is_known: bool| Side {
             values: line.iter().map(|row| row.and_then(of)).collect(),
-            is_known: is_complete && is_known,
+            is_known: is_complete && !has_overflow && is_known,
         };
         let mut reckon = |side: &Side<'_>| -> Values {
             let values: Vec<Option<f64>> =

@@ -1,4 +1,4 @@
-//! Counts distinct users exactly (`exact=1`), however many there are. The events are partitioned by
+//! Counts distinct users exactly (`exact=1`), up to about a million. The events are partitioned by
 //! the hash of their user. No user is in two partitions, so the partitions' counts can be added up,
 //! and each partition is small enough for an exact set.
 

@@ -206,6 +206,8 @@ impl PreparedQuery {
         let earlier_steps = self.earlier.as_ref().map(earlier_steps).unwrap_or_default();
         let covers =
             if self.current.plan.rounded { covered(&self.current.plan) } else { Vec::new() };
+        // A group without a cell may have overflowed, so it is not known to have 0.
+        let has_overflow = self.reads_events() && both().any(|one| one.merged.other.counted > 0);
         let layout = Layout {
             aggregates: &self.query.aggregates,
             group_names: &group_names,
@@ -214,7 +216,7 @@ impl PreparedQuery {
             limit: if self.query.exact { ROWS_MAX } else { self.query.limit },
             after: self.after.as_ref(),
             fill: self.query.fill,
-            complete: is_whole_but_gaps,
+            complete: is_whole_but_gaps && !has_overflow,
             in_gaps: [&in_gaps[0], &in_gaps[1]],
             now_ms: self.now_ms,
             covers: &covers,
@@ -227,7 +229,7 @@ impl PreparedQuery {
                 "use fewer groups (`top`), or a longer step",
             ));
         }
-        if self.query.exact && page.next.is_some() {
+        if self.query.exact && (page.next.is_some() || current.merged.other.counted > 0) {
             return Err(too_many_rows(
                 ROWS_MAX / PARTS as usize,
                 "`exact=1` only supports few groups and steps",

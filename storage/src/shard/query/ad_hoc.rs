@@ -1,17 +1,17 @@
 //! Answers queries from raw events, by properties that no metric has as a dimension. Events are
 //! aggregated in the same way as windows, so everything else about the query stays the same.
 
+mod groups;
+
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use tallymesh_protocol::aggregate::{Accumulator, Last, Wants};
-use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::event::batch::NO_VALUE;
 use tallymesh_protocol::hash::IdentityKeys;
-use tallymesh_protocol::key::{MetricKind, encode_dimension};
-use tallymesh_protocol::limits::EVENTS_GROUPS_MAX;
+use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
 use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
 use tallymesh_protocol::query::events::{EventMatcher, Place, ShardEventsQuery};
@@ -19,7 +19,8 @@ use tallymesh_protocol::query::prepared::PARTS;
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery, Slice};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
-use super::{Groups, QueryFailed};
+use self::groups::{GroupsSeen, Overflow};
+use super::QueryFailed;
 use crate::raw::{Needs, OpenRaw, PinnedRaw, RawEvent, RawOpener, Row, Tally, Verdict};
 use crate::shard::ShardState;
 use crate::windows::{CellMap, KeptFile, ScanStopped, slice_at};
@@ -75,45 +76,6 @@ impl ShardState {
     }
 }
 
-/// Assigns numbers to groups by their encoded values. Most events belong to a group that is already
-/// known.
-struct GroupsSeen {
-    groups: Groups,
-    numbers: HashMap<Vec<u8>, u32>,
-    key: Vec<u8>,
-    fields: usize,
-}
-
-impl GroupsSeen {
-    /// Number of the event's group. `part` is the partition of its user, if users are counted
-    /// exactly. Also returns whether the event got no group of its own, because
-    /// [`EVENTS_GROUPS_MAX`] was reached.
-    fn number(
-        &mut self,
-        matcher: &EventMatcher<'_>,
-        event: &Event<'_>,
-        part: Option<u64>,
-    ) -> (u32, bool) {
-        self.key.clear();
-        (0..self.fields).for_each(|field| {
-            encode_dimension(&mut self.key, matcher.text(field, event).as_deref())
-        });
-        self.key.extend(part.map(|part| part as u8));
-        if let Some(number) = self.numbers.get(&self.key) {
-            return (*number, false);
-        }
-        if self.numbers.len() >= EVENTS_GROUPS_MAX {
-            let other = vec![Some(OTHER.to_owned()); self.fields + usize::from(part.is_some())];
-            return (self.groups.number(other), true);
-        }
-        let texts = (0..self.fields).map(|field| matcher.text(field, event).map(String::from));
-        let number =
-            self.groups.number(texts.chain(part.map(|part| Some(part.to_string()))).collect());
-        self.numbers.insert(self.key.clone(), number);
-        (number, false)
-    }
-}
-
 /// Aggregates events into the cells of an answer.
 struct Counter<'q> {
     read: &'q AdHocQuery,
@@ -129,8 +91,7 @@ struct Counter<'q> {
     last: Option<&'q Slice>,
     groups: GroupsSeen,
     cells: CellMap,
-    /// Number of events that got no group of their own.
-    beyond: u64,
+    overflow: Overflow,
     /// Set if events, or properties of some events, are missing.
     is_cut: bool,
 }
@@ -179,9 +140,9 @@ impl Tally for Counter<'_> {
         }
         let user = self.user_of(event);
         let part = self.read.is_exact.then_some(user % PARTS);
-        let (group, is_beyond) = self.groups.number(&self.matcher, event, part);
+        let (group, overflow) = self.groups.number(&self.matcher, event, part);
         let value = self.matcher.number(self.read.fields.len(), event);
-        Verdict { group: Some(group), is_beyond, value, user }
+        Verdict { group: Some(group), overflow, value, user }
     }
 
     #[inline]
@@ -190,10 +151,12 @@ impl Tally for Counter<'_> {
             self.is_cut |= verdict.group.is_some() || self.matcher.filters_by_properties();
         }
         let Some(group) = verdict.group else { return Ok(()) };
-        self.beyond += u64::from(verdict.is_beyond);
         let user = if self.read.users_of.is_some() { verdict.user } else { row.user };
         let value = if self.has_own_value { Some(row.value) } else { verdict.value };
         let value = value.filter(|value| self.needs_values && value.is_finite());
+        if let Some(hash) = verdict.overflow {
+            self.overflow.add(hash, row.weight, value);
+        }
         let cell = self.cells.cell(group, row.bucket)?;
         if row.weight == WEIGHT_ONE {
             cell.add(self.wants, row.time_ms, Last::NO_ID, user, row.session, value);
@@ -273,38 +236,44 @@ impl EventsRead {
         texts.people |= query.wants.users && read.users_of.is_none();
         texts.sessions |= query.wants.sessions;
         let pinned = pinned.with_texts(texts).with_properties(matcher.properties_read());
-        let (groups, wants) = (Groups::of(&query, Vec::new()), query.wants);
-        let dense = if query.apart.is_some() { groups.all.len() as u32 } else { DENSE_GROUPS };
-        let mut counter = Counter {
-            read: &read,
-            wants,
-            matcher,
-            identities,
-            needs_values: wants.values || wants.last || wants.quantiles,
-            has_own_value: matches!(FieldRef::parse(&read.value), FieldRef::Value),
-            slices: &query.plan.slices,
-            last: None,
-            groups: GroupsSeen {
-                groups,
-                numbers: HashMap::new(),
-                key: Vec::new(),
-                fields: read.fields.len(),
-            },
-            cells: CellMap::new(dense, query.plan.buckets, query.cells_max),
-            beyond: 0,
-            is_cut: pinned.kept_since_ms() > Some(asked.from_ms),
+        let (wants, open) = (query.wants, |kept: &KeptFile| open.get(&kept.file.name).cloned());
+        let dense = query.apart.as_ref().map_or(DENSE_GROUPS, |apart| apart.len() as u32 + 1);
+        let pass = |admitted| {
+            let mut counter = Counter {
+                read: &read,
+                wants,
+                matcher: EventMatcher::reading(&asked, &fields),
+                identities,
+                needs_values: wants.values || wants.last || wants.quantiles,
+                has_own_value: matches!(FieldRef::parse(&read.value), FieldRef::Value),
+                slices: &query.plan.slices,
+                last: None,
+                groups: GroupsSeen::new(&query, &read, admitted),
+                cells: CellMap::new(dense, query.plan.buckets, query.cells_max),
+                overflow: Overflow::default(),
+                is_cut: pinned.kept_since_ms() > Some(asked.from_ms),
+            };
+            match counter.needs() {
+                Some(needs) => pinned.count(&asked, &needs, &open, should_stop, &mut counter)?,
+                None => {
+                    pinned.read(&asked, &open, should_stop, &mut |raw| counter.add_event(raw))?
+                }
+            }
+            Ok::<_, ScanStopped>(counter)
         };
-        let open = |kept: &KeptFile| open.get(&kept.file.name).cloned();
-        match counter.needs() {
-            Some(needs) => pinned.count(&asked, &needs, &open, should_stop, &mut counter)?,
-            None => pinned.read(&asked, &open, should_stop, &mut |raw| counter.add_event(raw))?,
+        let mut counter = pass(HashSet::new())?;
+        let largest = counter.overflow.largest();
+        // An exact count with too many groups fails anyway.
+        if !largest.is_empty() && !read.is_exact {
+            drop(counter);
+            counter = pass(largest)?;
         }
-        let Counter { groups, cells, beyond, is_cut, .. } = counter;
+        let Counter { groups, cells, overflow, is_cut, .. } = counter;
         Ok(PartialAnswer {
-            groups: groups.groups.all,
+            groups: groups.into_keys(),
             cells: cells.into_cells(),
             metric_known,
-            other: OtherEvents { counted: beyond, ..OtherEvents::default() },
+            other: OtherEvents { counted: overflow.events, ..OtherEvents::default() },
             is_cut,
             ..PartialAnswer::default()
         })

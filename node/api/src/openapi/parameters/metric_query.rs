@@ -143,7 +143,8 @@ pub fn described(name: &str) -> (&'static str, Value) {
         ),
         "limit" => (
             "Maximum number of rows. If there are more, the response includes a `cursor`. With \
-             tabular formats (`format`) or `top`, all rows are returned by default.",
+             tabular formats (`format`) or `top`, all rows are returned by default. So are those \
+             of a `formula`, which has no pages and is truncated at `limit`.",
             json!({"type": "integer", "minimum": 1, "maximum": ROWS_MAX, "default": ROWS_DEFAULT}),
         ),
         "cursor" => (
@@ -197,7 +198,8 @@ pub fn described(name: &str) -> (&'static str, Value) {
         "exact" => (
             "Set to `1` to count distinct `users` exactly instead of estimating large counts. This \
              reads raw events, so it works only within their retention period (`retention.raw`). \
-             The result is not paginated: it is truncated at `limit`.",
+             The result is not paginated: it is truncated at `limit`. Above about a million users \
+             in a row it is an estimate after all, and `receipt.error` says so.",
             json!({"type": "string", "enum": ["0", "1"], "default": "0"}),
         ),
         "as_of" => (

@@ -285,7 +285,7 @@ fn awkward_events_are_counted_as_if_each_were_judged() {
 }
 
 #[test]
-fn events_beyond_the_limit_of_groups_are_counted_as_other() {
+fn events_beyond_the_limit_of_groups_are_counted_as_other_unless_their_group_is_large() {
     let mut shard = Shard::new();
     // The texts are too long for one dictionary.
     let event = |n: usize| {
@@ -294,11 +294,11 @@ fn events_beyond_the_limit_of_groups_are_counted_as_other() {
     };
     shard.send("default", (0..EVENTS_GROUPS_MAX + 5).map(event));
     shard.send("default", (EVENTS_GROUPS_MAX - 5..EVENTS_GROUPS_MAX + 5).map(event));
-    shard.send("default", (EVENTS_GROUPS_MAX..EVENTS_GROUPS_MAX + 5).map(event));
+    shard.send("default", (EVENTS_GROUPS_MAX + 5..EVENTS_GROUPS_MAX + 10).map(event));
     let check = |shard: &Shard, field: &str| {
         let answer = shard.ask(by(field, &[]), Wants::default());
         let found = (answer.groups.len(), answer.other.counted, events(&answer) as usize);
-        assert_eq!(found, (EVENTS_GROUPS_MAX + 1, 15, EVENTS_GROUPS_MAX + 20), "{field}");
+        assert_eq!(found, (EVENTS_GROUPS_MAX + 6, 5, EVENTS_GROUPS_MAX + 20), "{field}");
     };
     check(&shard, "source");
     shard.leave();
