@@ -99,12 +99,12 @@ impl Profile {
 
     /// Returns a change that removes all properties set before the change is applied.
     pub fn forgetting() -> Self {
-        Self::of(&[Property {
-            name: FORGOTTEN,
-            value: Value::Removed,
-            said_ms: WHEN_APPLIED,
-            is_of_page: false,
-        }])
+        Self::forgetting_until(WHEN_APPLIED)
+    }
+
+    /// Returns a change that removes all properties set until a time, in UTC milliseconds.
+    pub fn forgetting_until(said_ms: i64) -> Self {
+        Self::of(&[Property { name: FORGOTTEN, value: Value::Removed, said_ms, is_of_page: false }])
     }
 
     /// Validates an encoded profile. Returns `None` if the bytes are invalid, as hostile input may

@@ -17,10 +17,11 @@ use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
 use crate::REQUEST_TIMEOUT;
 use crate::messages::{self, Ask, LastLog};
-use crate::meta::MetaCommand;
 use crate::meta::audit::{Author, with_audit_entry};
+use crate::meta::documents::CONFLICT;
 use crate::meta::group::META;
 use crate::meta::losses::{Loss, Losses};
+use crate::meta::{MetaCommand, MetaState};
 use survivors::Survivors;
 
 /// How long a recovery waits for replicas that are being opened or closed. It must not be left
@@ -29,6 +30,15 @@ const BUSY_TIME_MAX: Duration = Duration::from_secs(10);
 /// How long, and how often, a replica that had stopped is watched after it was opened again.
 const LAST_CHANCE_TIME_MAX: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// Assumed maximum difference between log time and the clocks of other members, in milliseconds.
+const SKEW_MS_MAX: i64 = 5_000;
+/// Maximum number of attempts to have work repeated. Other shards may report progress meanwhile.
+const REPEAT_ATTEMPTS_MAX: usize = 8;
+
+/// Returns the commands that have shards repeat work which they may have forgotten. It gets the
+/// time that each of them goes back to, and the present time, in UTC milliseconds.
+pub type Repeat = fn(&MetaState, &BTreeMap<u16, i64>, i64) -> Result<Vec<MetaCommand>, String>;
 
 /// What happens to a shard without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -229,6 +239,7 @@ impl Cluster {
         by: &Author,
         lost: &BTreeSet<u64>,
         give_up: bool,
+        repeat: Repeat,
     ) -> Result<Recovery, AdminError> {
         // Keeps replicas from being opened or closed, and comes first so that the plan is fresh.
         let changing = tokio::time::timeout(BUSY_TIME_MAX, self.local().lock_replicas()).await;
@@ -283,6 +294,10 @@ impl Cluster {
         self.record_loss(by, &recovery, epoch).await.map_err(|why| {
             AdminError(format!("the loss is not recorded yet: {why}; run the recovery again"))
         })?;
+        // Also before, because a recovery cannot be run again once they have continued.
+        self.repeat_work(&recovery, repeat).await.map_err(|why| {
+            AdminError(format!("cannot have deletions repeated yet: {why}; run the recovery again"))
+        })?;
         for shard in recovery.with(&Fate::Here).iter().chain(&abandoned) {
             let forced =
                 self.continue_shard(ShardId(*shard), epoch, abandoned.contains(shard)).await;
@@ -293,6 +308,35 @@ impl Cluster {
             })?;
         }
         Ok(recovery)
+    }
+
+    /// Proposes what `repeat` returns for the shards that continue here.
+    async fn repeat_work(&self, recovery: &Recovery, repeat: Repeat) -> Result<(), String> {
+        let now_ms = self.inner.clock.wall_ms();
+        // `as_of_ms` will not do: it only says that no events are missing.
+        let back_to = |of: &ShardLoss| match of.fate {
+            Fate::Here => {
+                let (_, log_time_ms) = self.local().copy_here(ShardId(of.shard))?;
+                Some((of.shard, log_time_ms.saturating_sub(SKEW_MS_MAX)))
+            }
+            // An empty shard has nothing that finished work would change.
+            Fate::Lost => Some((of.shard, now_ms)),
+            Fate::There(_) => None,
+        };
+        let set_back = recovery.shards.iter().filter_map(back_to).collect();
+        let attempt = || async {
+            for command in repeat(&self.state(), &set_back, now_ms)? {
+                self.propose(command, PROPOSE_TIMEOUT).await?;
+            }
+            Ok::<_, String>(())
+        };
+        for _ in 1..REPEAT_ATTEMPTS_MAX {
+            match attempt().await {
+                Err(why) if why.contains(CONFLICT) => tokio::time::sleep(LOOK_EVERY).await,
+                done => return done,
+            }
+        }
+        attempt().await
     }
 
     /// Makes this node the only voter of a shard. A stopped replica gets a last chance to open

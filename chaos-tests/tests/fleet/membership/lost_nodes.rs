@@ -1,8 +1,9 @@
 //! Tests recovering a cluster after nodes are lost for good, and removing such nodes.
 
 use anyhow::{Result, ensure};
-use serde_json::json;
-use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
+use serde_json::{Value, json};
+use tallymesh_chaos_tests::fleet::node::http::{Http, HttpOutcome};
+use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 
 use super::growth::{ask, may_lose};
 use crate::test_cluster::{PATIENCE, SHARDS, TestCluster, options, stays_unready};
@@ -221,4 +222,70 @@ async fn a_node_is_removed_when_nothing_is_lost_with_it() -> Result<()> {
     test.fleet.all_ready(PATIENCE).await?;
     may_lose(&test, 0, 1).await?;
     test.settle_and_compare().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_missed_deletions_repeats_them_when_it_is_the_last() -> Result<()> {
+    let mut options = options(5)?;
+    options.shards = 1;
+    let test = TestCluster::start(options).await?;
+    let (fleet, http, nodes) = (&test.fleet, &test.fleet.http, &test.fleet.nodes);
+    let placed = may_lose(&test, 0, 1).await?["shards"][0]["desired_replicas"].to_string();
+    let holders = Vec::from_iter((0..5).filter(|at| placed.contains(&format!("n{}", at + 1))));
+    let [behind, one, other] = holders[..] else { anyhow::bail!("{placed}") };
+    let until = async |node: usize, path: &str, holds: fn(&Value) -> bool| {
+        let waited = fleet.until(path, PATIENCE, async || {
+            let answer = http.get_ok(&nodes[node], path, &[]).await.map_err(|e| e.to_string())?;
+            if holds(&answer) { Ok(()) } else { Err(answer.to_string()) }
+        });
+        waited.await
+    };
+    let send = async |node, id: &str, user: &str| {
+        let event = json!({"event": "buy", "event_id": id, "user_id": user});
+        ask(&test, node, "/v1/events", event).await
+    };
+    let set = async |node: usize, profile: Value| {
+        let put = async || http.put(&nodes[node], "/v1/profiles/ada", &profile, PATIENCE).await;
+        assert!(matches!(Http::again(put).await, HttpOutcome::Answered(_)));
+    };
+    let are_done =
+        |all: &Value| all["data"].as_array().into_iter().flatten().all(|of| of["state"] == "done");
+
+    // With one of the three away, an acknowledgement means that `behind` has it.
+    fleet.terminate(other).await?;
+    set(one, json!({"email": "secret"})).await;
+    for user in ["ada", "bot", "eve"] {
+        send(one, user, user).await?;
+    }
+    nodes[other].start().await?;
+    fleet.all_ready(PATIENCE).await?;
+    fleet.terminate(behind).await?;
+    let from = (wall_ms() - 3_600_000).to_string();
+    let bots = json!({"event": "buy", "from": from, "filter": ["user_id:bot"]});
+    ask(&test, one, "/v1/events/delete", bots).await?;
+    // The second request would get the name of the first.
+    for users in [["bob", "ada"], ["bob", "cy"]] {
+        ask(&test, one, "/v1/events/forget", json!({"users": users})).await?;
+        until(one, "/v1/events/deletions", are_done).await?;
+    }
+    for node in [one, other] {
+        nodes[node].kill().await?;
+    }
+    nodes[behind].start().await?;
+    let lost = json!({"lost": ([one, other].map(|at| format!("n{}", at + 1)))});
+    let recovered = fleet.until("it is recovered", PATIENCE, async || {
+        let asked = ask(&test, behind, "/v1/cluster/recover", lost.clone()).await;
+        asked.map(drop).map_err(|e| e.to_string())
+    });
+    recovered.await?;
+    send(behind, "since", "ada").await?;
+    set(behind, json!({"plan": "since"})).await;
+
+    until(behind, "/v1/events/deletions", are_done).await?;
+    let left = http.get_ok(&nodes[behind], "/v1/events", &[("range", "1h")]).await?;
+    let ids = left["data"].as_array().into_iter().flatten().map(|event| &event["event_id"]);
+    ensure!(json!(Vec::from_iter(ids)) == json!(["since", "eve"]), "{left}");
+    let profile = http.get_ok(&nodes[behind], "/v1/profiles/ada", &[]).await?.to_string();
+    ensure!(profile.contains("since") && !profile.contains("secret"), "{profile}");
+    Ok(())
 }

@@ -7,6 +7,7 @@ const replaySchema = z.object({
   metric: z.string(),
   state: z.enum(["planned", "running", "done", "failed"]),
   days: z.array(z.object(days)),
+  other_events: z.number().optional(),
   left_out: z.array(z.object({ ...days, why: z.string() })),
   events: z.number(),
   read: z.number(),

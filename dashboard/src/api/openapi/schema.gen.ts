@@ -1305,9 +1305,9 @@ export interface paths {
         put?: never;
         /**
          * Mark a raw event file as lost
-         * @description Use this when a deletion or replay is blocked on a file that is permanently lost or damaged. The
-         *     file's events are no longer available to searches, funnels and later replays. Existing counts
-         *     are not affected.
+         * @description Use this for a file that is permanently lost or damaged. The file's events are no longer
+         *     available to searches, funnels and later replays. Existing counts are not affected. Unless a
+         *     deletion or replay is blocked on the file, ask the node that leads its shard.
          */
         post: operations["give_up_file"];
         delete?: never;
@@ -4500,7 +4500,7 @@ export interface components {
         };
         /** @description A file that is permanently lost. */
         LostFile: {
-            /** @description Name of the file, as shown in a deletion's `waits` field. */
+            /** @description Name of the file, as shown by an audit or in a deletion's `waits` field. */
             file: string;
         };
         /** @description The result of giving up a lost file. */
@@ -5199,7 +5199,7 @@ export interface components {
             /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
             cursor?: string;
             /**
-             * @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`.
+             * @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. Above about a million users in a row it is an estimate after all, and `receipt.error` says so.
              * @default 0
              * @enum {string}
              */
@@ -5231,7 +5231,7 @@ export interface components {
             /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
             group_by?: string[] | string;
             /**
-             * @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default.
+             * @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`.
              * @default 1000
              */
             limit: number;
@@ -5379,7 +5379,8 @@ export interface components {
              *     events, the true count is between c and c / (1 - share). The share is 0 if the result does
              *     not depend on anything that was not stored: a metric's total is exact regardless of the
              *     budget, as long as its name was always stored. For a comparison, this is the larger share of
-             *     the two ranges.
+             *     the two ranges. Raw events with over 50,000 groups in a shard overflow, too. Named groups
+             *     may lack some of these events; with `top`, raw events are only missing from the ranking.
              */
             other_share: number;
             /**
@@ -5584,6 +5585,11 @@ export interface components {
             left_out: components["schemas"]["DaysLeftOut"][];
             /** @description Name of the metric. */
             metric: string;
+            /**
+             * Format: int64
+             * @description Number of events that count as `__other__`, because the metric's budget of keys ran out.
+             */
+            other_events: number;
             /**
              * Format: int64
              * @description Number of events that have been read.
@@ -7961,7 +7967,7 @@ export interface operations {
                 from?: string;
                 /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`. */
                 limit?: number;
                 /** @description Name of a metric. The response contains a single value, or one value per group, largest first. Plural names resolve to their singular form. Without `name`, the response contains the node's own metrics in Prometheus format. */
                 name?: string;
@@ -22471,7 +22477,7 @@ export interface operations {
                 compare?: string;
                 /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
-                /** @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. */
+                /** @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. Above about a million users in a row it is an estimate after all, and `receipt.error` says so. */
                 exact?: "0" | "1";
                 /** @description How to fill steps that have no events. `none`: omit them. `zero`: return rows with counts and sums of 0. `null`: return rows with null values. */
                 fill?: "none" | "zero" | "null";
@@ -22485,7 +22491,7 @@ export interface operations {
                 from?: string;
                 /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`. */
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;
@@ -22902,7 +22908,7 @@ export interface operations {
                 compare?: string;
                 /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
                 cursor?: string;
-                /** @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. */
+                /** @description Set to `1` to count distinct `users` exactly instead of estimating large counts. This reads raw events, so it works only within their retention period (`retention.raw`). The result is not paginated: it is truncated at `limit`. Above about a million users in a row it is an estimate after all, and `receipt.error` says so. */
                 exact?: "0" | "1";
                 /** @description How to fill steps that have no events. `none`: omit them. `zero`: return rows with counts and sums of 0. `null`: return rows with null values. */
                 fill?: "none" | "zero" | "null";
@@ -22916,7 +22922,7 @@ export interface operations {
                 from?: string;
                 /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`. */
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;

@@ -123,6 +123,12 @@ function Progress({ of }: { of: Replay }) {
         max={Math.max(of.events, 1)}
         value={of.state === "done" ? Math.max(of.events, 1) : of.read}
       />
+      {of.other_events ? (
+        <p className="text-xs text-warn">
+          It has more groups than its budget allows, so {number(of.other_events)} events count as
+          __other__. Raise <code>cardinality.metrics</code>, and replay it.
+        </p>
+      ) : null}
       {of.left_out.length ? (
         <ul aria-label="Days that are left out" className="text-xs text-warn">
           {of.left_out.map((left) => (

@@ -112,7 +112,7 @@ struct Deletion {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct LostFile {
-    /// Name of the file, as shown in a deletion's `waits` field.
+    /// Name of the file, as shown by an audit or in a deletion's `waits` field.
     file: String,
 }
 
@@ -346,6 +346,8 @@ fn order_of(
         waits: None,
         lost_files: Vec::new(),
         earlier: None,
+        is_repeated: false,
+        overflow: [].into(),
     }
 }
 
@@ -427,9 +429,9 @@ async fn list(State(app): State<AppState>, caller: Caller) -> Json<List> {
 
 /// Mark a raw event file as lost
 ///
-/// Use this when a deletion or replay is blocked on a file that is permanently lost or damaged. The
-/// file's events are no longer available to searches, funnels and later replays. Existing counts
-/// are not affected.
+/// Use this for a file that is permanently lost or damaged. The file's events are no longer
+/// available to searches, funnels and later replays. Existing counts are not affected. Unless a
+/// deletion or replay is blocked on the file, ask the node that leads its shard.
 #[utoipa::path(
     post,
     path = "/v1/events/give-up",
@@ -450,14 +452,19 @@ async fn give_up(
     body: Body,
 ) -> Result<Json<LostFileGivenUp>, HttpProblem> {
     let LostFile { file } = json_body(body).await?;
-    let go_on = unreadable_files::give_up(&app.router, &caller.author(), &file)
-        .await
-        .map_err(|why| bad("file", why))?;
-    if go_on == 0 {
+    app.router.prepare_change().await?;
+    let (router, by) = (&app.router, caller.author());
+    let refused = |why| bad("file", format!("the file was not given up: {why}"));
+    let go_on = unreadable_files::give_up(router, &by, &file).await.map_err(refused)?;
+    if go_on == 0
+        && !app.tables.history().give_up_lost(router, &by, &file).await.map_err(refused)?
+    {
         let shown: String = file.chars().take(200).collect();
-        return Err(Problem::new(ErrorCode::NotFound, format!("nothing waits for a file {shown}"))
-            .field("file")
-            .into());
+        let detail = format!(
+            "no shard that this node leads has a file of events {shown}: `tallymesh audit` names \
+             damaged files, and `tallymesh cluster status` the leaders of their shards"
+        );
+        return Err(Problem::new(ErrorCode::NotFound, detail).field("file").into());
     }
     Ok(Json(LostFileGivenUp { go_on }))
 }

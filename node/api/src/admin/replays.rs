@@ -49,6 +49,8 @@ struct Replay {
     left_out: Vec<DaysLeftOut>,
     /// Total number of events to read.
     events: u64,
+    /// Number of events that count as `__other__`, because the metric's budget of keys ran out.
+    other_events: u64,
     /// Number of events that have been read.
     read: u64,
     /// When it began. Null after a dry run.
@@ -148,6 +150,7 @@ impl Replay {
             days: looked.whole.iter().map(range).collect(),
             left_out: looked.left_out.iter().map(left).collect(),
             events: looked.events,
+            other_events: 0,
             read: 0,
             began: None,
             ended: None,
@@ -172,6 +175,7 @@ impl Replay {
         let waits = order.waits.as_ref().map(FileWait::message);
         Self {
             state,
+            other_events: order.overflow.values().sum(),
             read,
             began,
             ended,

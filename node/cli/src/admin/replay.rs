@@ -153,6 +153,13 @@ fn describe(replay: &Value) -> String {
     for left in list("left_out") {
         out += &format!("Not {}: {}.\n", range(left), text(&left["why"]));
     }
+    if let Some(other @ 1..) = replay["other_events"].as_u64() {
+        out += &format!(
+            "Its budget of keys ran out, so {} events count as __other__, even of frequent values. \
+             Raise cardinality.metrics, and replay it.\n",
+            grouped(&other.to_string())
+        );
+    }
     if let Some(why) = replay["failure"].as_str() {
         out += &format!("The replay failed: {why}.\n");
     }

@@ -49,16 +49,16 @@ enum Action {
     GiveUp(GiveUpArgs),
 }
 
-/// Give up on an unreadable file so that a deletion or replay can continue.
+/// Continue without a lost or damaged file of raw events.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "When a deletion is blocked on a file, both the deletion and `tallymesh \
-                        health` show the file's name. Try to restore the file first; the deletion \
-                        then resumes automatically.
+#[command(after_help = "Such a file fails queries and backups, and deletions wait for it. Try to \
+                        restore it first; they then resume automatically. Unless a deletion or a \
+                        replay waits for the file, ask the node that leads its shard.
 
 The events in the file are permanently lost: searches, funnels and later replays will not include \
                         them. Existing counts are kept.")]
 pub struct GiveUpArgs {
-    /// Name of the file, as reported by the deletion or `tallymesh health`
+    /// Name of the file, as reported by `tallymesh audit`, `tallymesh health` or a deletion
     file: String,
     #[command(flatten)]
     server: ServerArgs,
@@ -127,7 +127,9 @@ async fn give_up(args: GiveUpArgs) -> Result<(), CliError> {
     let done: Value = client
         .json(client.send(client.request(Method::POST, "/v1/events/give-up").json(&asked)).await?)
         .await?;
-    eprintln!("{} continue without {}.", done["go_on"], args.file);
+    let who =
+        if done["go_on"] == 0 { "Its shard continues" } else { "Deletions and replays continue" };
+    eprintln!("{who} without {}. Counts are unchanged.", args.file);
     Ok(())
 }
 

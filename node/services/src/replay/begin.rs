@@ -150,6 +150,8 @@ pub async fn start(
         waits: None,
         lost_files: Vec::new(),
         earlier: None,
+        is_repeated: false,
+        overflow: [].into(),
     };
     order::begin(router, &caller.author(), &caller.tenant, &order)
         .await

@@ -2,11 +2,13 @@
 //! export sends these events, and operators are told of a request that has failed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::event::Event;
-use tallymesh_protocol::hash::IdentityKeys;
+use tallymesh_protocol::hash::{IdentityKeys, ShardId, shard_of_person};
+use tallymesh_protocol::profile::{ChangesBuilder, Profile};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::order::{BACK_KEPT_MAX, ForgottenPerson, Order, all, everywhere, people_left};
@@ -25,7 +27,7 @@ impl ForgottenPeople {
     /// The metadata group has no majority.
     pub async fn by_now(router: &ShardRouter) -> Result<Self, String> {
         router.catch_up().await?;
-        Ok(Self::of(router, |order| Some(order.ended_ms.unwrap_or(i64::MAX))))
+        Ok(Self::of(router, |order| Some(order.reaches_ms())))
     }
 
     /// The people of running and failed requests, with what they sent until these began. Later
@@ -58,6 +60,33 @@ impl ForgottenPeople {
         let anonymous = event.anonymous_id.as_deref().map(|id| keys.anonymous(id));
         [user, anonymous].iter().flatten().any(|hash| hashes.get(hash) >= Some(&received_ms))
     }
+}
+
+/// Deletes what the profiles of a shard said about the people of an order when it began. The request
+/// has done that, but the shard may have been set back since.
+///
+/// # Errors
+/// The shard does not answer within `timeout`.
+pub(super) async fn forget_profiles(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    order: &Order,
+    shard: ShardId,
+    timeout: Duration,
+) -> Result<(), String> {
+    let users = order.people().iter().map(|person| person.as_user());
+    let users =
+        Vec::from_iter(users.filter(|user| shard_of_person(*user, router.shards()) == shard));
+    if users.is_empty() || !order.is_repeated {
+        return Ok(());
+    }
+    let mut changes = ChangesBuilder::new(tenant.as_str(), u64::MAX);
+    users.iter().for_each(|user| changes.push(*user, &Profile::forgetting_until(order.began_ms)));
+    let outcomes = router.append(vec![(shard, changes.finish().into())], timeout).await;
+    router.profiles_changed(tenant, &users).await;
+    outcomes
+        .into_iter()
+        .try_for_each(|outcome| outcome.map(drop).map_err(|error| error.to_string()))
 }
 
 fn requests(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {

@@ -81,6 +81,12 @@ pub struct Order {
     /// Set once some shards have needed more than one pass to forget people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier: Option<EarlierPasses>,
+    /// Set once a shard was set back, and may have forgotten its part.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_repeated: bool,
+    /// For each shard that ran out of keys, how many events it counts as `__other__`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub overflow: BTreeMap<u16, u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +134,11 @@ impl ForgottenPerson {
         people.iter().any(|person| Some(person.0) == user || Some(person.1) == anonymous)
     }
 
+    /// The hash of the id as that of a user, which is the key of their profile.
+    pub fn as_user(self) -> u64 {
+        self.0
+    }
+
     /// The hashes of the id, as that of a user and of a device.
     pub fn hashes(self) -> [u64; 2] {
         [self.0, self.1]
@@ -164,6 +175,12 @@ impl Order {
     /// The people whom it forgets. Other orders have none.
     pub fn people(&self) -> &[ForgottenPerson] {
         self.back.as_ref().map_or(&[], |back| &back.people)
+    }
+
+    /// The last arrival of an event that it may delete, UTC milliseconds.
+    pub fn reaches_ms(&self) -> i64 {
+        let limit_ms = self.back.as_ref().and_then(|back| back.arrived_by_ms);
+        limit_ms.or(self.ended_ms).unwrap_or(i64::MAX)
     }
 
     pub fn stage(&self, shard: u16) -> Stage {

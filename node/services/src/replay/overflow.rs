@@ -30,7 +30,8 @@ use super::order::Order;
 use super::read::ReplayError;
 use crate::lake::History;
 
-/// Checks that the new windows of a shard tell apart all events that the old ones did.
+/// Checks that the new windows of a shard tell apart all events that the old ones did. Returns how
+/// many they have in `__other__`.
 pub(super) async fn check(
     router: &ShardRouter,
     history: &Arc<History>,
@@ -38,10 +39,12 @@ pub(super) async fn check(
     tenant: &Tenant,
     shard: ShardId,
     order: &Order,
-) -> Result<(), ReplayError> {
+) -> Result<u64, ReplayError> {
     let until = Instant::now() + ANSWER_TIME_MAX;
     // The new windows come first, so that events that arrive in between do not look like losses.
-    for new in router.look(shard, until, ShardState::replay_overflows).await? {
+    let overflows = router.look(shard, until, ShardState::replay_overflows).await?;
+    let beyond = overflows.iter().map(|of| of.beyond).sum();
+    for new in overflows {
         let (of, days) = (tenant.clone(), order.days.clone());
         let until = Instant::now() + ANSWER_TIME_MAX;
         let kept = router.look(shard, until, move |state| files_of(state, &of, &days)).await?;
@@ -64,7 +67,7 @@ pub(super) async fn check(
         }
     }
     match check_names(router, tenant, shard, &order.days).await {
-        Ok(()) => Ok(()),
+        Ok(()) => Ok(beyond),
         Err(problem) if problem.code.is_retryable() => Err(problem.into()),
         Err(problem) => Err(ReplayError::Permanent(problem.detail)),
     }

@@ -9,6 +9,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::order::{FileWait, Order, Stage, UnreadableFile, running, update_as};
+use crate::lake::unreadable_files::has_windows;
 use crate::node::pause;
 
 /// Initial and maximum interval between attempts, in milliseconds. The interval doubles each time.
@@ -71,10 +72,7 @@ pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<us
         .iter()
         .any(|(_, order)| order.waits.as_ref().is_some_and(|waits| !waits.unread.is_raw))
     {
-        return Err(format!(
-            "{file} has windows, and numbers would be wrong without them: put it back from a copy \
-             of the bucket or a backup"
-        ));
+        return Err(has_windows(file));
     }
     for (tenant, order) in &waiting {
         let now_ms = router.clock().wall_ms();
@@ -130,6 +128,8 @@ pub(super) mod tests {
             waits: None,
             lost_files: Vec::new(),
             earlier: None,
+            is_repeated: false,
+            overflow: [].into(),
         };
         (Tenant::default(), order)
     }

@@ -34,7 +34,7 @@ use super::holders::HoldersSeen;
 use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
 use super::read::{DeletionScan, PassLimits, Piece, ReplayError, ShardEvents};
 use super::unreadable_files::next_order;
-use super::{overflow, uncounted};
+use super::{forgotten, overflow, uncounted};
 use crate::lake::History;
 use crate::node::ids::IdGenerator;
 
@@ -242,6 +242,9 @@ impl Replays {
             let taken = order.shards.get(&shard.0).map_or(0, |share| share.taken);
             return Ok(ShardProgress { stage: Stage::Done, read: 0, taken });
         }
+        forgotten::forget_profiles(&self.router, tenant, order, shard, SHARD_TIMEOUT)
+            .await
+            .map_err(ReplayError::Transient)?;
         self.look_for_files(order, shard).await?;
         if let Some(status) = status.filter(|status| status.number == number && status.is_whole) {
             // An earlier leader finished the shard but could not report it.
@@ -333,7 +336,12 @@ impl Replays {
             reading.await.map_err(|error| ReplayError::Transient(error.to_string()))??;
         self.holders.set(shard, holders);
         self.check_size(shard).await?;
-        overflow::check(&self.router, &self.history, &self.files, tenant, shard, order).await?;
+        let beyond =
+            overflow::check(&self.router, &self.history, &self.files, tenant, shard, order).await?;
+        if beyond > 0 {
+            let note = |order: &mut Order| _ = order.overflow.insert(shard.0, beyond);
+            order::update(&self.router, tenant, order, note).await;
+        }
         self.router
             .local()
             .replay(shard, &ReplayEntry { attempt, step: ReplayStep::Whole { pieces: sent } }, &[])

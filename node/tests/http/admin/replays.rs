@@ -16,7 +16,6 @@ const NAMES: [&str; 2] = ["signup", "page_view"];
 
 /// Events over three days, the last of which is today.
 fn event(now_ms: i64, n: i64) -> Value {
-    // No two events have the same time; otherwise "last" would be undefined.
     let plan = ["free", "pro", "team"][n as usize % 3];
     json!({"event": NAMES[(n + n / 72) as usize % 2], "event_id": format!("e{n}"), "timestamp": now_ms - n % 72 * 3_600_000 + n, "user_id": format!("u{}", n % 11),
            "source": "web", "plan": plan, "amount": n as f64 + 0.5})
@@ -537,4 +536,17 @@ async fn a_metric_that_the_configuration_adds_counts_from_after_the_last_earlier
     let table = table.send().await.expect("answers");
     let receipt = table.headers()["tallymesh-receipt"].to_str().expect("ASCII");
     assert_eq!(serde_json::from_str::<Value>(receipt).expect("JSON")["uncounted"], lacks);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_says_how_many_events_were_beyond_the_budget() {
+    let node = TestNode::start_with(|config| {
+        config.cluster.shards = 1;
+        config.cardinality.metrics.insert("view_by_page".to_owned(), 3);
+    })
+    .await;
+    let views = (0..10).map(|n| json!({"event": "view", "page": n % 5}));
+    node.post_json("/v1/events", &views.collect()).await;
+    answer(node.request(Method::POST, "/v1/query/keep?metric=view&range=1h&group_by=page")).await;
+    assert_eq!(until_done(&node, "view_by_page").await["other_events"], 4);
 }

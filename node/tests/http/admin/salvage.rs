@@ -65,16 +65,27 @@ async fn a_shard_that_is_set_back_repeats_a_deletion_and_its_answers_tell_of_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_raw_events_are_reported_and_a_damaged_snapshot_is_only_given_up_on_request() {
+async fn damaged_raw_events_and_a_damaged_snapshot_are_only_given_up_on_request() {
     let mut node = saved_node().await;
     node.stop().await;
     let shard = node.dir().join("data/shards/0");
     let mut files = std::fs::read_dir(&shard).expect("a directory").flatten();
     let events = files.find(|file| file.file_name().to_string_lossy().starts_with("events-"));
-    std::fs::write(events.expect("a file").path(), "damaged").expect("writes");
+    let file = events.expect("a file").path();
+    let give_up =
+        async |node: &TestNode| node.post_json("/v1/events/give-up", &json!({"file": file})).await;
+    node.restart_with(|_| {}).await;
+    assert!(give_up(&node).await.body.to_string().contains("can read the file"));
+    node.stop().await;
+    std::fs::write(&file, "damaged").expect("writes");
     assert!(salvage(&node, &["--yes"]).1.contains("nothing to salvage"));
     node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
     until(&node, "/health", "raw events of shard 0 cannot be written").await;
+    assert_eq!(give_up(&node).await.body, json!({"go_on": 0}));
+    let by_user = node.get("/v1/query?metric=*&range=1h&group_by=user_id").await.body;
+    assert_eq!(by_user["receipt"]["complete"], false, "{by_user}");
+    let counted = node.get("/v1/query?metric=*&range=1h&agg=events").await.body;
+    assert_eq!(counted["data"][0]["values"]["events"], 70, "{counted}");
     node.save().await;
     node.stop().await;
 

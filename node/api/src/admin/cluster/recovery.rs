@@ -15,6 +15,7 @@ use utoipa::ToSchema;
 use super::moves::cluster_of;
 use crate::caller::Caller;
 use crate::openapi::ChangeProblems;
+use crate::replay::order;
 use crate::{AppState, HttpProblem, json_body};
 
 /// Which nodes are lost, and what to do.
@@ -158,7 +159,9 @@ pub async fn recover(
     // Runs in a separate task, so that it completes even if the client disconnects. A partial
     // recovery would be worse than none.
     let (give_up, named, by) = (request.give_up, cluster.clone(), caller.author());
-    let recovered = tokio::spawn(async move { cluster.recover(&by, &lost, give_up).await }).await;
+    let recovered =
+        tokio::spawn(async move { cluster.recover(&by, &lost, give_up, order::repeat).await })
+            .await;
     let recovery = recovered.map_err(|e| refused(AdminError(e.to_string())))?.map_err(refused)?;
     Ok(Json(told(&named, false, &recovery)))
 }

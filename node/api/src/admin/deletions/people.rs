@@ -29,8 +29,9 @@ pub(super) fn router() -> OpenApiRouter<AppState> {
 const RETRY_WITHIN_MS: i64 = 60_000;
 /// Maximum number of deletions of the same people that run at once.
 const REPEATS_MAX: usize = 8;
-/// Number of names for requests that begin with the same person. Failed requests keep theirs.
-const NAMES_MAX: usize = 2 * REPEATS_MAX + order::BACK_KEPT_MAX;
+/// Number of names for requests that begin with the same person. Failed requests keep theirs, and so
+/// do finished ones for other people.
+const NAMES_MAX: usize = 2 * (REPEATS_MAX + order::BACK_KEPT_MAX);
 /// Maximum number of people in one request.
 const PEOPLE_MAX: usize = 1_000;
 
@@ -145,6 +146,8 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
             }
             // Only its order says that the people of a failed request are still to be forgotten.
             Some(order) if order.failure.is_some() => {}
+            // A shard that is set back has to repeat it.
+            Some(order) if order.people() != people => {}
             _ => _ = free.get_or_insert(name),
         }
     }

@@ -102,6 +102,10 @@ impl History {
         ))
     }
 
+    pub(in crate::lake) fn forget_failed_move(&self, shard: ShardId) {
+        self.maintenance.failed_moves.lock().remove(&shard);
+    }
+
     /// Moves the oldest raw events of a shard to files, if that is due. Returns whether it did.
     pub(in crate::lake) async fn offload_raw_events(
         &self,
@@ -117,7 +121,7 @@ impl History {
         let bytes_max = self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max());
         let leaving = look(router, shard, move |state| state.leaving_raw(bytes_max)).await;
         let Some(leaving) = leaving.flatten() else {
-            self.maintenance.failed_moves.lock().remove(&shard);
+            self.forget_failed_move(shard);
             return false;
         };
         self.write_raw_events(router, shard, leaving, now_ms).await
@@ -141,7 +145,7 @@ impl History {
                 return false;
             }
         };
-        self.maintenance.failed_moves.lock().remove(&shard);
+        self.forget_failed_move(shard);
         let bytes: u64 = written.iter().map(|written| written.file.bytes).sum();
         let (contents, files): (Vec<Vec<u8>>, Vec<HistoryFile>) =
             written.into_iter().map(|Written { bytes, file }| (bytes, file)).unzip();

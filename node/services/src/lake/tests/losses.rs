@@ -8,9 +8,11 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
+use tallymesh_storage::shard::ShardState;
 
 use super::{Node, PATIENCE, file, until};
 use crate::lake::led;
+use crate::replay::order::repeat;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
@@ -41,13 +43,14 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
         plan.is_ok_and(|plan| plan.lost.len() == 1 && plan.shards.len() == 1)
     })
     .await;
-    let refused = cluster.recover(&by, &gone, false).await.expect_err("it would be stranded");
+    let refused =
+        cluster.recover(&by, &gone, false, repeat).await.expect_err("it would be stranded");
     assert!(refused.0.contains("--give-up"), "{refused:?}");
     let changing = router.local().lock_replicas().await;
-    let pending = tokio::time::timeout(PATIENCE, cluster.recover(&by, &gone, true)).await;
+    let pending = tokio::time::timeout(PATIENCE, cluster.recover(&by, &gone, true, repeat)).await;
     pending.expect("it must not wait to run later").expect_err("the node is busy");
     drop(changing);
-    cluster.recover(&by, &gone, true).await.expect("recovers");
+    cluster.recover(&by, &gone, true, repeat).await.expect("recovers");
     until("it begins again", async || led(router).contains(&shard)).await;
 
     assert_eq!(other.history.sees_store(&other.router).await, Ok(true));
@@ -87,4 +90,29 @@ async fn a_new_metric_has_to_wait_for_a_shard_that_does_not_answer() {
     let checked = nodes[0].router.can_define(&Tenant::default(), &[metric]).await;
     assert_eq!(checked.map_err(|problem| problem.code), Err(ErrorCode::ShardUnavailable));
     nodes[0].router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_given_up_when_it_is_lost_and_not_when_the_store_is_away() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (Node { router, history, .. }, by) = (&node, Author::default());
+    node.store_events(0..2).await;
+    let names =
+        |state: &ShardState| Vec::from_iter(state.kept_files().map(|of| of.file.name.clone()));
+    let before = node.look(ShardId(0), names).await;
+    let (folder, away) = (store.path().join(router.cluster_id()), store.path().join("away"));
+    let give_up = async |at: usize| {
+        history.give_up_lost(router, &by, &folder.join(&before[at]).to_string_lossy()).await
+    };
+    give_up(1).await.expect_err("it is whole");
+    std::fs::rename(&folder, &away).expect("moves");
+    give_up(0).await.expect_err("a volume is not mounted");
+    std::fs::rename(&away, &folder).expect("moves back");
+    std::fs::remove_file(folder.join(&before[0])).expect("deletes");
+    assert_eq!([give_up(0).await, give_up(0).await], [Ok(true), Ok(false)]);
+    assert_eq!(node.look(ShardId(0), names).await, before[1..]);
+    let entry = router.agreed().state().audit.entries.back().cloned();
+    assert!(entry.is_some_and(|entry| entry.text.contains("lost-files/0")));
+    router.shutdown().await;
 }

@@ -101,15 +101,15 @@ pub fn resume(
     };
     let orders = Vec::from_iter(with_versions(state).filter(|(.., order)| was_under_way(order)));
     for (tenant, version, mut order) in orders {
-        (order.ended_ms, order.waits) = (None, None);
+        (order.ended_ms, order.waits, order.is_repeated) = (None, None, true);
         order.shards.values_mut().for_each(|share| share.stage = Stage::Reading);
         state.apply(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?)?;
     }
     Ok(())
 }
 
-/// The commands that have shards of a single node repeat their part in the orders that they may
-/// have forgotten. `set_back` has the time that each of them goes back to, in UTC milliseconds.
+/// The commands that have shards repeat their part in the orders that they may have forgotten.
+/// `set_back` has the time that each of them goes back to, in UTC milliseconds.
 ///
 /// # Errors
 /// An order cannot be encoded.
@@ -119,22 +119,17 @@ pub fn repeat(
     at_ms: i64,
 ) -> Result<Vec<MetaCommand>, String> {
     let mut commands = Vec::new();
-    for (tenant, version, mut order) in with_versions(state).filter(|of| of.2.failure.is_none()) {
-        let (ended_ms, mut is_repeated) = (order.ended_ms.unwrap_or(i64::MAX), false);
-        if let (Some(deletion), Some(_)) = (&mut order.back, order.ended_ms) {
-            if !deletion.people.is_empty() {
-                // That would also erase the journey rows that these people have made since.
-                continue;
-            }
-            deletion.arrived_by_ms.get_or_insert(ended_ms);
+    for (tenant, version, before) in with_versions(state).filter(|of| of.2.failure.is_none()) {
+        let mut order = before.clone();
+        let ended_ms = before.ended_ms.unwrap_or(i64::MAX);
+        for (shard, _) in set_back.iter().filter(|(_, time_ms)| **time_ms <= ended_ms) {
+            order.shards.entry(*shard).and_modify(|share| share.stage = Stage::Reading);
+            (order.ended_ms, order.waits, order.is_repeated) = (None, None, true);
         }
-        for (shard, share) in &mut order.shards {
-            if set_back.get(shard).is_some_and(|time_ms| *time_ms <= ended_ms) {
-                (share.stage, is_repeated) = (Stage::Reading, true);
+        if order != before {
+            if let Some(deletion) = &mut order.back {
+                deletion.arrived_by_ms = deletion.arrived_by_ms.or(before.ended_ms);
             }
-        }
-        if is_repeated {
-            (order.ended_ms, order.waits) = (None, None);
             commands.push(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?);
         }
     }
