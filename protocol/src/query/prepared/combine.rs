@@ -21,6 +21,8 @@ type Place<'r> = (Option<&'r str>, bool, Vec<(bool, &'r str)>);
 struct Source<'f> {
     part: usize,
     aggregate: &'f Aggregate,
+    /// Whether a group that the answer lacks may be in its `__other__`.
+    has_overflow: bool,
 }
 
 /// The values of one row: those of the requested range, or of the range it is compared with.
@@ -34,7 +36,9 @@ impl Side<'_> {
     fn value(&self, source: &Source<'_>) -> Option<f64> {
         let value = self.values[source.part]
             .and_then(|values| values.get(source.aggregate.label()).copied().flatten());
-        value.or_else(|| (self.is_known && source.aggregate.has_zero()).then_some(0.0))
+        value.or_else(|| {
+            (self.is_known && !source.has_overflow && source.aggregate.has_zero()).then_some(0.0)
+        })
     }
 }
 
@@ -59,7 +63,11 @@ pub(crate) fn combine(
     }
     let operands = formula.operands.iter().zip(&formula.places);
     let sources: Vec<Source<'_>> = operands
-        .map(|(operand, part)| Source { part: *part, aggregate: &operand.aggregate })
+        .map(|(operand, part)| Source {
+            part: *part,
+            aggregate: &operand.aggregate,
+            has_overflow: parts[*part].reads_events() && answers[*part].receipt.other_share > 0.0,
+        })
         .collect();
     // For each position, the row of each part.
     let mut lines: BTreeMap<Place<'_>, Vec<Option<&Row>>> = BTreeMap::new();
@@ -80,11 +88,6 @@ pub(crate) fn combine(
     let is_complete = answers
         .iter()
         .all(|Answer { receipt, .. }| receipt.complete || (has_steps && receipt.lacks_only_gaps));
-    // A group that one part lacks may have overflowed there.
-    let has_overflow = parts
-        .iter()
-        .zip(&answers)
-        .any(|(part, answer)| part.reads_events() && answer.receipt.other_share > 0.0);
     let in_gaps = times_in_gaps(parts, &answers, |part| Some(&part.current));
     let earlier_in_gaps = times_in_gaps(parts, &answers, |part| part.earlier.as_ref());
     // Steps begin on whole seconds, so their timestamps can be compared as text.
@@ -100,7 +103,7 @@ pub(crate) fn combine(
         let has_begun = place.0.is_none_or(|time| time <= now.as_str());
         let side = |of: fn(&Row) -> Option<&Values>, is_known: bool| Side {
             values: line.iter().map(|row| row.and_then(of)).collect(),
-            is_known: is_complete && !has_overflow && is_known,
+            is_known: is_complete && is_known,
         };
         let mut reckon = |side: &Side<'_>| -> Values {
             let values: Vec<Option<f64>> =

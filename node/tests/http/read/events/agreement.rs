@@ -42,6 +42,11 @@ async fn the_top_pages_are_found_among_more_than_fit_into_an_answer() {
     // Both parts count the same events of these pages, but the first has no group for some.
     let formula = "formula=view-view{page:0|50099}&name=a&group_by=page&order=value&limit=1";
     assert_eq!(rows(&node, formula).await[0][1], 0, "an unknown count is not 0");
+    let largest = rows(&node, &formula.replace("=value", "=-value")).await;
+    assert_eq!(
+        largest[0][0], "__other__",
+        "the second part has all its groups, so it knows its zeros"
+    );
     let exact = "metric=view&group_by=page&agg=count,users&exact=1&order=-value&limit=2";
     assert_eq!(rows(&node, exact).await, json!([["old", 30], ["new", 20]]));
 }
