@@ -90,3 +90,16 @@ test("By offers a property that nobody defined, and counts by it", async ({ page
   await rows.first().getByRole("button").click();
   await expect(listed(page)).toHaveText([/plan: pro/, /plan: pro/]);
 });
+
+test("By takes a property that the latest events do not have", async ({ page, untouched }) => {
+  const rare = { event: "order", coupon: "spring", timestamp: Date.now() - 60_000 };
+  await untouched.send([rare, ...Array(100).fill({ event: "order" })] as never);
+  await page.goto(`${untouched.url}/explore?metric=order&picture=breakdown`);
+  await page.getByRole("button", { name: "By: nothing" }).click();
+  await page.getByPlaceholder("Search").fill("coupon");
+  await page.getByRole("option", { name: /^coupon/ }).click();
+  await page.keyboard.press("Escape");
+  await expect(page.getByRole("list", { name: "in order" })).toContainText("spring");
+  await page.getByRole("button", { name: "Filter", exact: true }).click();
+  await expect(page.getByLabel("Dimension")).toContainText("coupon");
+});

@@ -16,12 +16,24 @@ interface PickerProps {
   onToggle: (value: string) => void;
   /** Stays open so that several entries can be picked. */
   isMany?: boolean;
+  /** If set, a typed name that is not listed is offered too, with this hint. */
+  typedHint?: string;
 }
 
-export function Picker({ label, shown, options, selected, onToggle, isMany }: PickerProps) {
+export function Picker({
+  label,
+  shown,
+  options,
+  selected,
+  onToggle,
+  isMany,
+  typedHint,
+}: PickerProps) {
   const [isOpen, setOpen] = useState(false);
   const [text, setText] = useState("");
-  const found = foundIn(options, text);
+  const typed = text.trim();
+  const isNew = typedHint && typed && !options.some(({ value }) => value === typed);
+  const found = [...foundIn(options, text), ...(isNew ? [{ value: typed, hint: typedHint }] : [])];
   return (
     <Popover.Root open={isOpen} onOpenChange={setOpen}>
       <Popover.Trigger asChild>

@@ -93,8 +93,10 @@ export function Explore() {
     refetchInterval: 60_000,
     retry: false,
   });
-  const dimensions = dimensionsOf(metric?.dimensions, said.data?.names);
   const groups = question.group ?? [];
+  const offered = dimensionsOf(metric?.dimensions, said.data?.names);
+  const typed = groups.filter((group) => !offered.some(({ value }) => value === group));
+  const dimensions = [...offered, ...typed.map((value) => ({ value }))];
   const overTime = isOverTime(question);
   const title = titleOf(question);
   const unit = question.formula === undefined ? undefined : question.unit;

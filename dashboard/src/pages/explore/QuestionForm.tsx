@@ -107,6 +107,7 @@ export function QuestionForm({
       <div className="flex flex-wrap items-center gap-2">
         <Picker
           label="By"
+          typedHint="a property that the latest events do not have"
           shown={groups.length ? groups.join(", ") : "nothing"}
           options={dimensions}
           selected={groups}
