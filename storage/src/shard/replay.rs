@@ -161,6 +161,11 @@ impl ShardState {
         self.replays.swapped_index
     }
 
+    /// How many more keys a defined metric may get. `None` if there is no budget.
+    pub fn room_for_keys(&self, tenant: &str, metric: &str) -> Option<u64> {
+        Some(self.keys.room_for(tenant, metric, self.settings.cardinality.as_ref()?))
+    }
+
     pub fn replay_status(&self) -> Option<ReplayStatus> {
         let running = self.replays.running.as_ref()?;
         let metric_of = self.keys.metric_of();

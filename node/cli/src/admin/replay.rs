@@ -155,10 +155,13 @@ fn describe(replay: &Value) -> String {
     }
     if let Some(other @ 1..) = replay["other_events"].as_u64() {
         out += &format!(
-            "Its budget of keys ran out, so {} events count as __other__, even of frequent values. \
+            "Its budget of keys ran out, so {} events count as __other__. \
              Raise cardinality.metrics, and replay it.\n",
             grouped(&other.to_string())
         );
+    }
+    if let Some(waits) = replay["waits"].as_str() {
+        out += &format!("It {waits}.\n");
     }
     if let Some(why) = replay["failure"].as_str() {
         out += &format!("The replay failed: {why}.\n");

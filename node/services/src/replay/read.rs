@@ -34,7 +34,7 @@ use crate::lake::History;
 use crate::lake::unreadable_files::own_file;
 
 /// Size of the rows in one log entry, in bytes.
-const PIECE_BYTES: usize = 1 << 20;
+pub(super) const PIECE_BYTES: usize = 1 << 20;
 /// Maximum number of event ids per lookup in a shard. A lookup blocks the shard's log entries while
 /// it runs.
 const IDS_AT_ONCE: usize = 4_096;

@@ -5,6 +5,7 @@
 //! the shard has all rows, and otherwise starts that shard again. Entries that the old leader still
 //! proposes belong to an earlier attempt and are ignored.
 
+mod frequent_keys;
 mod outdated;
 mod swap;
 
@@ -28,6 +29,7 @@ use tallymesh_supervision::Context;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::frequent_keys::SentKeys;
 use super::days;
 use super::files::{FilesSeen, files_of};
 use super::holders::HoldersSeen;
@@ -304,7 +306,16 @@ impl Replays {
             })
         };
         let (mut sent, mut told) = (0, Instant::now());
+        let mut keys = SentKeys::new(self.room_for_keys(tenant, order, shard).await?);
         while let Some(piece) = pieces.recv().await {
+            if matches!(&piece, Piece::Rows(rows) if keys.become_scarce_with(rows)) {
+                let events = self.source(tenant, order, shard, attempt, has_passes).await?;
+                for batch in self.frequent_keys(tenant, order, events, identities).await? {
+                    let entry = ReplayEntry { attempt, step: ReplayStep::Count { piece: sent } };
+                    self.router.local().replay(shard, &entry, &batch).await?;
+                    sent += 1;
+                }
+            }
             let (step, bytes): (_, &[u8]) = match &piece {
                 Piece::Rows(rows) => (ReplayStep::Count { piece: sent }, rows),
                 Piece::Taken(taken, days) => {
@@ -319,11 +330,7 @@ impl Replays {
             if told.elapsed() >= TELL_EVERY {
                 told = Instant::now();
                 self.check_size(shard).await?;
-                if order::find(self.router.agreed().state(), tenant, &order.definition.name)
-                    .is_none_or(|now| now.number != number)
-                {
-                    return Err(ReplayError::Transient("it was cancelled".to_owned()));
-                }
+                self.check_not_cancelled(tenant, order)?;
                 let share = ShardProgress {
                     stage: Stage::Reading,
                     read: read.load(Ordering::Relaxed),
@@ -373,6 +380,12 @@ impl Replays {
         };
         let unread = |why| ReplayError::Unreadable(UnreadableFile { why, ..waits.unread.clone() });
         self.history.try_file(&self.router, shard, &waits.unread.file).await.map_err(unread)
+    }
+
+    fn check_not_cancelled(&self, tenant: &Tenant, order: &Order) -> Result<(), ReplayError> {
+        let now = order::find(self.router.agreed().state(), tenant, &order.definition.name);
+        let same = now.filter(|now| now.number == order.number);
+        same.map(drop).ok_or_else(|| ReplayError::Transient("it was cancelled".to_owned()))
     }
 
     async fn check_size(&self, shard: ShardId) -> Result<(), ReplayError> {

@@ -539,14 +539,14 @@ async fn a_metric_that_the_configuration_adds_counts_from_after_the_last_earlier
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_says_how_many_events_were_beyond_the_budget() {
+async fn a_replay_beyond_the_budget_keeps_the_frequent_keys_and_counts_the_rest() {
     let node = TestNode::start_with(|config| {
         config.cluster.shards = 1;
         config.cardinality.metrics.insert("view_by_page".to_owned(), 3);
     })
     .await;
-    let views = (0..10).map(|n| json!({"event": "view", "page": n % 5}));
+    let views = "abcxxxxyyyzzdef".chars().map(|page| json!({"event": "view", "page": page}));
     node.post_json("/v1/events", &views.collect()).await;
     answer(node.request(Method::POST, "/v1/query/keep?metric=view&range=1h&group_by=page")).await;
-    assert_eq!(until_done(&node, "view_by_page").await["other_events"], 4);
+    assert_eq!(until_done(&node, "view_by_page").await["other_events"], 6);
 }

@@ -113,6 +113,16 @@ impl KeyTable {
         (is_full || keys >= budget.of(key.kind, key.metric)).then_some(key.metric)
     }
 
+    /// How many more keys of a defined metric the budget allows.
+    pub fn room_for(&self, tenant: &str, metric: &str, budget: &KeyBudget) -> u64 {
+        let keys =
+            self.metric(MetricKind::Defined, tenant, metric).map_or(0, |m| m.ids.len() as u64);
+        let of_tenant =
+            budget.keys.saturating_sub(self.tenants.get(tenant).map_or(0, |of| of.keys));
+        let of_metric = budget.of(MetricKind::Defined, metric).saturating_sub(keys);
+        of_tenant.max(budget.reserved.saturating_sub(keys)).min(of_metric)
+    }
+
     /// The metric for event names beyond the budget, if it has events.
     pub fn other_names(&self, tenant: &str) -> Option<&MetricKeys> {
         self.metric(MetricKind::Default, tenant, OTHER).filter(|m| !m.others.is_empty())
