@@ -202,6 +202,11 @@ impl RawStore {
         self.ahead.lose(arrived_ms);
     }
 
+    /// Stored events that arrived by this time are dated before the returned one, UTC milliseconds.
+    pub fn dated_before_ms(&self, arrived_ms: i64) -> i64 {
+        self.ahead.dated_before_ms(arrived_ms.saturating_add(1))
+    }
+
     /// Stores the events of a batch. `skipped` has the positions of duplicates, `counted` is the
     /// number of the other events.
     pub fn keep(

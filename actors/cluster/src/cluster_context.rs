@@ -18,6 +18,21 @@ use super::{Cluster, Route};
 
 /// How long a node may take to send a history file before the next node is tried.
 const SENT_WITHIN: Duration = Duration::from_secs(10);
+/// What a node says if it has no copy of a history file. Nodes compare this text.
+pub(crate) const NO_SUCH_FILE: &str = "there is no such file here";
+
+impl Cluster {
+    /// Fetches a member's copy of a history file, unverified. `None` if it says that it has none.
+    ///
+    /// # Errors
+    /// It did not answer, so it may have one.
+    pub async fn copy_at(&self, member: u64, name: &str) -> Result<Option<Bytes>, String> {
+        match self.ask(member, Ask::HistoryFile { name: name.to_owned() }, SENT_WITHIN).await {
+            Err(why) if why.ends_with(NO_SUCH_FILE) => Ok(None),
+            copy => copy.map(Some),
+        }
+    }
+}
 
 impl OtherCopies for Cluster {
     fn copy_elsewhere<'a>(
@@ -27,10 +42,7 @@ impl OtherCopies for Cluster {
     ) -> BoxFuture<'a, Option<Bytes>> {
         async move {
             for member in self.connected().into_iter().filter(|member| *member != self.me()) {
-                let ask = Ask::HistoryFile { name: name.to_owned() };
-                // The request fails if the node has no copy, or runs a build that does not know the
-                // request.
-                let Ok(bytes) = self.ask(member, ask, SENT_WITHIN).await else { continue };
+                let Ok(Some(bytes)) = self.copy_at(member, name).await else { continue };
                 if is_whole(&bytes) {
                     if let Some(shard) = self.local().shard_of_file(name) {
                         self.note_damage(shard);

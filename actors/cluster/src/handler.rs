@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use crate::Cluster;
 use crate::bootstrap::driver::JoinGate;
 use crate::bootstrap::{NodeDescriptor, ROUND_TIMEOUT};
+use crate::cluster_context::NO_SUCH_FILE;
 use crate::detector::has_majority;
 use crate::detector::transfer::{TRANSFER_TIMEOUT, VOTERS_WITHOUT_RELEASE_MAX};
 use crate::messages::{self, Ask, GroupLeadership, Heartbeat, Proposed};
@@ -274,9 +275,7 @@ impl Cluster {
                 let rows = local.stored_rows_for_others(self, ShardId(shard), *asked, deadline);
                 Ok(rows.await.into())
             }
-            Ask::HistoryFile { name } => {
-                local.file_here(&name).ok_or_else(|| failed("there is no such file here"))
-            }
+            Ask::HistoryFile { name } => local.file_here(&name).ok_or_else(|| failed(NO_SUCH_FILE)),
             Ask::Tables { asked } => services.tables(asked).await.map_err(failed),
             Ask::Profiles { shard, tenant, people } => {
                 let mut answer = ChangesBuilder::new(tenant.as_str(), 0);

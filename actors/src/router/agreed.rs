@@ -19,6 +19,7 @@ use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_cluster::placement::plan::Step;
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, IdentityKeys};
+use tallymesh_protocol::history::LostTimes;
 use tallymesh_protocol::retention::{OwnRetention, Retention, retention_of};
 use tallymesh_protocol::schema::check::CompiledSchemas;
 use tallymesh_protocol::shard_settings::ShardSettings;
@@ -121,6 +122,19 @@ impl Agreed {
     /// What recoveries may have lost.
     pub fn losses(&self) -> &Losses {
         &self.losses
+    }
+
+    /// Like [`Losses::windows_of`], without the windows that would have expired by now anyway.
+    pub fn lost_windows_of(&self, tenant: &Tenant, now_ms: i64) -> LostTimes {
+        self.losses.windows_of(tenant).clone().unexpired(&self.retention_of_shards(), now_ms)
+    }
+
+    /// Like [`Losses::events_before_ms`], unless those events would have expired by now anyway.
+    pub fn lost_events_before_ms(&self, now_ms: i64) -> Option<i64> {
+        let before_ms = self.losses.events_before_ms()?;
+        let kept_ms = self.state().settings.as_ref()?.retention_raw_ms;
+        let is_kept = |kept_ms| before_ms.saturating_add_unsigned(kept_ms) > now_ms;
+        kept_ms.is_none_or(is_kept).then_some(before_ms)
     }
 
     /// The metrics of a tenant.

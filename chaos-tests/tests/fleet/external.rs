@@ -3,4 +3,5 @@
 
 mod backups;
 mod clickhouse;
+mod lost_files;
 mod object_store;

@@ -29,7 +29,7 @@ use Scope::{Admin, Ingest, Query, Sql};
 
 /// Permissions by method and route. `HEAD` is treated like `GET`.
 #[rustfmt::skip]
-const TABLE: [(&str, &str, Access); 133] = [
+const TABLE: [(&str, &str, Access); 135] = [
     ("POST", "/v1/events", Tenant(Ingest)),
     ("POST", "/events", Tenant(Ingest)),
     // These routes reveal data about individual people, so restricted keys cannot use them.
@@ -45,6 +45,8 @@ const TABLE: [(&str, &str, Access); 133] = [
     ("POST", "/v1/events/forget", Tenant(Admin)),
     // This needs a cluster admin, because a file on a node's disk holds events of all tenants.
     ("POST", "/v1/events/give-up", Cluster(Admin)),
+    ("GET", "/v1/lake/lost", Cluster(Admin)),
+    ("POST", "/v1/lake/repair", Cluster(Admin)),
     ("POST", "/v1/profiles", Tenant(Ingest)),
     ("PUT", "/v1/profiles/{user}", Tenant(Ingest)),
     ("GET", "/v1/profiles/{user}", Tenant(Query)),

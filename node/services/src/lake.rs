@@ -9,6 +9,7 @@ mod damage;
 mod disk_budget;
 mod low_priority;
 mod maintenance;
+pub mod repair;
 mod retries;
 pub(crate) mod store;
 pub mod tables;
@@ -83,6 +84,9 @@ pub struct History {
     maintenance: Maintenance,
     upload_retries: retries::UploadRetries,
     refusals: Arc<Refusals>,
+    suspects: repair::Suspects,
+    /// Held during a repair, because a rebuild has all its windows in memory.
+    repairing: AsyncMutex<()>,
 }
 
 impl History {
@@ -125,6 +129,8 @@ impl History {
             maintenance,
             upload_retries: retries::UploadRetries::default(),
             refusals: Arc::default(),
+            suspects: repair::Suspects::default(),
+            repairing: AsyncMutex::default(),
         });
         router.local().read_history_with(history.clone());
         Ok(history)
@@ -135,6 +141,7 @@ impl History {
     pub async fn run(self: Arc<Self>, router: ShardRouter, context: Context) {
         tokio::select! {
             () = self.run_tiering(&router, context) => {}
+            () = self.keep_reviewing_suspects(&router) => {}
             () = self.watch_store(&router), if self.store.is_some() => {}
             () = self.keep_sweeping_cache(&router), if self.store.is_some() => {}
         }
@@ -246,6 +253,9 @@ impl History {
         let of_sweeps = self.access.warning().or_else(|| self.sweeps.listing_warning());
         let of_sweeps = of_sweeps.into_iter().chain(self.sweeps.cache_warning());
         let of_files = self.maintenance.warnings().into_iter().chain(self.upload_retries.warning());
+        // If the whole store is away, that is what has to be mended.
+        let lost = self.suspects.warning().filter(|_| self.presence.failure().is_none());
+        let of_files = lost.into_iter().chain(of_files);
         duplicate.into_iter().chain(of_sweeps).chain(of_files).chain(of_disk).collect()
     }
 
@@ -269,7 +279,12 @@ impl History {
                 kept.file.name
             )
         })?;
-        store.fetch(&kept.file).await
+        let content = store.fetch(&kept.file).await?;
+        match &content {
+            Err(Unread { restore: None, .. }) => self.suspects.add(&kept.file),
+            _ => self.suspects.remove(&kept.file.name),
+        }
+        Ok(content)
     }
 
     /// Opens a file of raw events, from this node or from the store.
@@ -350,11 +365,15 @@ async fn look<T: Send + 'static>(
 }
 
 impl HistoryReader for History {
+    fn content_here(&self, kept: &KeptFile) -> Option<Bytes> {
+        kept.content().or_else(|| self.store.as_ref()?.kept(&kept.file))
+    }
+
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
         if let Some(open) = self.open.get(&kept.file.name) {
             return Some(open);
         }
-        let bytes = kept.content().or_else(|| self.store.as_ref()?.kept(&kept.file))?;
+        let bytes = self.content_here(kept)?;
         match self.open.open(&kept.file, bytes) {
             Ok(open) => Some(open),
             Err(error) => {
@@ -377,7 +396,7 @@ impl HistoryReader for History {
         if let Some(open) = self.open_events.get(&kept.file.name) {
             return Some(open);
         }
-        let bytes = kept.content().or_else(|| self.store.as_ref()?.kept(&kept.file))?;
+        let bytes = self.content_here(kept)?;
         match self.open_events.open(&kept.file, bytes) {
             Ok(open) => Some(open),
             Err(error) => {

@@ -16,8 +16,8 @@ use super::harness::{TestNode, lines};
 const ENDLESS: [&str; 3] = ["/v1/tail", "/v1/live", "/v1/ws"];
 /// Needs a running query, and there is none during this test.
 const RUNNING: [&str; 1] = ["/v1/queries/{id}"];
-/// Needs a deletion that waits for a lost file; tested in `admin/deletions.rs`.
-const OF_LOST_FILES: [&str; 1] = ["/v1/events/give-up"];
+/// Needs a lost file; tested in `admin/deletions.rs` and `lake/repair.rs`.
+const OF_LOST_FILES: [&str; 2] = ["/v1/events/give-up", "/v1/lake/repair"];
 /// Needs an incident; tested in `alerts.rs`.
 const OF_INCIDENTS: [&str; 1] = ["/v1/incidents/{id}/cause"];
 /// Needs a key; tested in `keys.rs`.
@@ -375,6 +375,8 @@ async fn answers_are_as_the_document_says() {
         (Method::DELETE, "/v1/alerts/a/silence".into(), None, 200),
         (Method::GET, "/v1/incidents".into(), None, 200),
         (Method::GET, "/v1/incidents/nothing/cause".into(), None, 404),
+        (Method::GET, "/v1/lake/lost".into(), None, 200),
+        (Method::POST, "/v1/lake/repair".into(), Some(r#"{"file": "none"}"#.into()), 404),
         (Method::POST, "/v1/events/give-up".into(), Some(r#"{"file": "none"}"#.into()), 404),
         (Method::DELETE, "/v1/alerts/a".into(), None, 200),
         (Method::DELETE, "/v1/alerts/a".into(), None, 404),

@@ -1,10 +1,14 @@
 //! History files: windows and raw events that were moved out of the memory of a shard, and the log
 //! entries that manage them.
 
+mod lost_times;
+
+pub use lost_times::LostTimes;
 use serde::{Deserialize, Serialize};
 
 use super::log_format::{
     FORMAT_EARLY, FORMAT_HISTORY, FORMAT_JOURNEYS, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW,
+    FORMAT_REPAIR,
 };
 use crate::retention::OwnRetention;
 use crate::time::Grain;
@@ -130,6 +134,9 @@ pub enum Move {
         /// incomplete from now on.
         arrived_ms: i64,
     },
+    /// Replaces lost files of windows by what could be rebuilt from the next finer grain. If that
+    /// has another number of events, their times are incomplete from now on.
+    ReplaceLost { names: Vec<String>, file: Option<HistoryFile> },
 }
 
 /// A history entry. It has no effect if another history entry was applied after it was created.
@@ -146,7 +153,7 @@ impl Move {
         match self {
             Self::Leave { files, .. } | Self::LeaveRaw { files, .. } => files,
             Self::Merge { file, .. } => std::slice::from_ref(file),
-            Self::Rewrite { file, .. } => file.as_slice(),
+            Self::Rewrite { file, .. } | Self::ReplaceLost { file, .. } => file.as_slice(),
             Self::Store { .. }
             | Self::RollUp { .. }
             | Self::KeepApart { .. }
@@ -167,6 +174,7 @@ impl Move {
                 FORMAT_OWN_RETENTION
             }
             Self::LoseRaw { .. } => FORMAT_LOST,
+            Self::ReplaceLost { .. } => FORMAT_REPAIR,
             // An older build would look for the names among windows, and keep the small files.
             Self::Merge { file, .. } if file.is_raw() => FORMAT_JOURNEYS,
             Self::RollUp { .. } | Self::KeepApart { .. } => FORMAT_EARLY,
@@ -186,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_early_moves_need_their_format() {
+    fn only_newer_moves_need_a_newer_format() {
         let of = |what: Move, format, text: &str| {
             assert_eq!(serde_json::to_string(&what).expect("writes"), text);
             assert_eq!(serde_json::from_str::<Move>(text).expect("reads"), what);
@@ -202,6 +210,8 @@ mod tests {
         of(leave(true, None), 22, &[head, r#","is_early":true}],"files":[]}}"#].concat());
         of(leave(false, Some(3)), 22, &[head, r#","keys_below":3}],"files":[]}}"#].concat());
         of(Move::KeepApart { names: vec!["a".into()] }, 22, r#"{"keep_apart":{"names":["a"]}}"#);
+        let lost = Move::ReplaceLost { names: vec!["a".into()], file: None };
+        of(lost, 28, r#"{"replace_lost":{"names":["a"],"file":null}}"#);
         let roll_up = Move::RollUp { grain: Grain::Hour, start_ms: 0 };
         of(roll_up, 22, r#"{"roll_up":{"grain":"1h","start_ms":0}}"#);
     }

@@ -79,5 +79,8 @@ pub const FORMAT_EARLIER: u16 = 26;
 /// 27: of several values in one millisecond the greatest is the last, whatever the ids of their
 /// events. Only switched on if all members run a build that supports it.
 pub const FORMAT_LAST_BY_VALUE: u16 = 27;
+/// 28: lost files of windows can be rebuilt or given up. Only proposed if all members run a build
+/// that supports it.
+pub const FORMAT_REPAIR: u16 = 28;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_LAST_BY_VALUE;
+pub const FORMAT: u16 = FORMAT_REPAIR;

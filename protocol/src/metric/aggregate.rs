@@ -187,6 +187,37 @@ impl Accumulator {
         }
     }
 
+    /// Returns what has to be merged with `part` to give `self`. `None` if that is nothing, or
+    /// `part` cannot be a part of it.
+    ///
+    /// Sets and extremes cannot be subtracted, but merging them twice does no harm. So the result
+    /// has those of the whole, and is only right together with `part`.
+    pub fn without(mut self, part: &Self) -> Option<Self> {
+        self.count = self.count.checked_sub(part.count).filter(|count| *count > 0)?;
+        self.value_count = self.value_count.checked_sub(part.value_count)?;
+        if let Some(extra) = &part.extra {
+            self.add_extra(Extra { events: -extra.events, values: -extra.values });
+        }
+        if self.value_count == 0 {
+            let Self { count, users, sessions, extra, .. } = self;
+            return Some(Self { count, users, sessions, extra, ..Self::default() });
+        }
+        self.sum -= part.sum;
+        self.quantiles = self.quantiles.without(&part.quantiles)?;
+        let theirs = part.last.map(|last| (last.time_ms, last.value));
+        self.last.take_if(|last| Some((last.time_ms, last.value)) == theirs);
+        if self.value_count == 1 && self.extra.is_none() {
+            // Files take a single value from its sum, so rounding must not show as an extreme.
+            self.sum = match self.last {
+                Some(last) => last.value,
+                None if self.min < part.min => self.min,
+                None if self.max > part.max => self.max,
+                None => self.sum.max(self.min).min(self.max),
+            };
+        }
+        Some(self)
+    }
+
     /// Merges the shared sets of users into one, and likewise those of sessions; see
     /// [`Distinct::join_shared`].
     pub fn join_shared(&mut self, join_lasting: impl Fn(&[Arc<IdentitySet>]) -> Arc<IdentitySet>) {

@@ -1,12 +1,14 @@
 //! Gaps in an answer: times whose files somebody moved to an archive, such as Glacier, from which
-//! they cannot be read until they are restored.
+//! they cannot be read until they are restored, and times whose files were given up.
+
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::request::{ScanPlan, Slice};
 use crate::error::{ErrorCode, Problem};
-use crate::history::HistoryFile;
+use crate::history::{HistoryFile, LostTimes};
 use crate::time::Grain;
 
 /// Maximum number of gaps that an answer lists.
@@ -52,6 +54,11 @@ impl Gap {
             files: 1,
         })
     }
+}
+
+/// The lost times that a plan reads.
+pub fn lost_in(plan: &ScanPlan, lost: &LostTimes) -> impl Iterator<Item = Range<i64>> {
+    plan.slices.iter().flat_map(|slice| lost.within(slice.grain, slice.from_ms..slice.to_ms))
 }
 
 /// Sorts gaps by time and shortens the list to `entries_max`. It still covers all of them.

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::definition::FieldRef;
+use crate::history::LostTimes;
 use deleted::DeletedIn;
 
 /// Path at which the SQL process accepts a [`SqlStatement`] to run. The next constant is the path
@@ -144,6 +145,12 @@ pub struct SqlStatement {
     /// Event times of which recoveries may have lost events, UTC milliseconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<Range<i64>>,
+    /// Times of which only windows were lost.
+    #[serde(default)]
+    pub lost_windows: LostTimes,
+    /// The time before which only raw events were lost, UTC milliseconds.
+    #[serde(default)]
+    pub lost_events_before_ms: Option<i64>,
     /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
     #[serde(default)]
     pub client: Option<PgClient>,

@@ -8,6 +8,7 @@ mod expiry;
 mod faults;
 mod format;
 mod leaving;
+mod rebuild;
 mod replay;
 mod rows;
 mod steps;

@@ -151,7 +151,7 @@ async fn put(
 }
 
 async fn listed(lake: &Lake) -> Vec<String> {
-    let mut all = lake.list_where(&|_, _| true, usize::MAX).await.expect("lists");
+    let mut all = lake.list_where(&|_, _, _| true, usize::MAX).await.expect("lists");
     all.remove(&ShardId(0)).unwrap_or_default()
 }
 

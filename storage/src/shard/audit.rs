@@ -58,8 +58,7 @@ const HISTORY_ADVICE: &str = "In a cluster this copy is rebuilt from the others 
                               and they answer meanwhile. Check the disk. On a single node, \
                               queries that need this file fail, and all others are answered: \
                               restore the file from a backup; a file of this name never changes. \
-                              If it has raw events, `tallymesh events give-up FILE` continues \
-                              without them.";
+                              Without a backup, run `tallymesh lake repair`.";
 
 /// A metric, named as in the keys of the shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

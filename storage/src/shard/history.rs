@@ -360,7 +360,10 @@ impl ShardState {
             // their next snapshot.
             self.raw.went.replaced += u64::from(matches!(
                 what,
-                Move::LeaveRaw { .. } | Move::Rewrite { .. } | Move::LoseRaw { .. }
+                Move::LeaveRaw { .. }
+                    | Move::Rewrite { .. }
+                    | Move::LoseRaw { .. }
+                    | Move::ReplaceLost { .. }
             ));
             self.windows.count_move();
             self.forget_taken();

@@ -140,6 +140,11 @@ impl PinnedWindows {
         self.applied_index
     }
 
+    pub(super) fn without_files(mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Self {
+        self.history.leave_out(is_left_out);
+        self
+    }
+
     /// Opens the history files that are needed, and returns those that are not on this machine.
     pub fn open_history(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {
         self.history.open(open)

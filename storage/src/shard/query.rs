@@ -11,6 +11,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
+use tallymesh_protocol::query::gap::lost_in;
 use tallymesh_protocol::query::request::{ScanPlan, ShardQuery, Slice};
 use tallymesh_protocol::time::Grain;
 
@@ -99,7 +100,9 @@ impl ShardState {
             metric_known: selection.metric_known,
             watermark_ms: self.watermark_ms(),
             applied_index: self.applied_index,
-            is_cut: self.is_cut(plan) || self.lacks_own(query, plan),
+            is_cut: self.is_cut(plan)
+                || self.lacks_own(query, plan)
+                || lost_in(plan, self.lost_windows().of(&query.tenant)).next().is_some(),
         }
     }
 

@@ -16,6 +16,7 @@ mod key_use;
 mod keys;
 mod leaving;
 mod list;
+mod lost;
 mod own_retention;
 mod parts;
 mod small_raw;
@@ -35,6 +36,7 @@ pub use key_use::KeyUse;
 pub use keys::{FileKeys, order_of};
 pub use leaving::{Leaving, LeavingFile, LeavingFiles, LeavingRow, PlainRow, PlainValues};
 pub(super) use list::SavedList;
+pub use lost::LostWindows;
 pub use own_retention::OwnGone;
 pub use superseded::{NotCounted, Superseded};
 pub use view::{FileWindow, HistoryView, OpenHistory, Opener};
@@ -126,6 +128,7 @@ pub(super) struct History {
     pub evicted: u64,
     /// Windows that were deleted because of a metric's own, shorter retention.
     pub own_gone: Arc<OwnGone>,
+    pub lost: LostWindows,
     /// Windows that have expired since the state was loaded. Not part of the state.
     pub expired: u64,
     /// For each grain, the start of the partition up to which the search for expired files has run.
@@ -242,6 +245,9 @@ impl WindowStore {
                 }
                 self.history.files.retain(|kept| !is_merged(kept));
                 self.add_files(std::slice::from_ref(file), contents)
+            }
+            Move::ReplaceLost { names, file } => {
+                self.replace_lost(names, file.as_slice(), contents)
             }
             Move::KeepApart { names } => self.keep_apart(names),
             Move::Store { name, class } => {

@@ -76,6 +76,10 @@ impl fmt::Display for Unread {
 
 /// Opens history files.
 pub trait HistoryReader: Send + Sync {
+    /// Reads a file that is on this machine, also from its cache. The content is not verified.
+    fn content_here(&self, kept: &KeptFile) -> Option<Bytes> {
+        kept.content()
+    }
     /// Opens a file that is on this machine. Never uses the network.
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>>;
     /// Opens a file, downloading it first if necessary. Fails with the reason if it cannot be read.
@@ -428,7 +432,8 @@ impl LocalShards {
 
     /// Reads a file of a shard on this node, for another node. The content is not verified.
     pub fn file_here(&self, name: &str) -> Option<Bytes> {
-        self.running().iter().find_map(|shard| file_of(shard, name)?.content())
+        let kept = self.running().iter().find_map(|shard| file_of(shard, name))?;
+        self.inner.history.get().map_or_else(|| kept.content(), |reader| reader.content_here(&kept))
     }
 
     /// Returns the local shard that has a file with this name.

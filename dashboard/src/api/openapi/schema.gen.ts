@@ -1470,6 +1470,48 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/lake/lost": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List lost files
+         * @description Searches the shards that this node leads, which may take minutes. A damaged object of the right
+         *     size is only listed once this node has tried to read it, as in an audit.
+         */
+        get: operations["list_lost_files"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/lake/repair": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Repair a lost file
+         * @description Any replica of the file's shard puts it back if it has a cached copy. The leader also rebuilds
+         *     hours from minutes, and days from hours. This may take minutes, and is safe to repeat.
+         */
+        post: operations["repair_file"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/live": {
         parameters: {
             query?: never;
@@ -4484,6 +4526,14 @@ export interface components {
         Losses: {
             /** @description The losses, oldest first. */
             data: components["schemas"]["RecordedLoss"][];
+            /**
+             * Format: date-time
+             * @description Some raw events from before this time were given up. Null if none were, or they would have
+             *     expired by now.
+             */
+            events_before: string | null;
+            /** @description The times of files of windows that were given up, until they would have expired. */
+            windows: components["schemas"]["LostWindows"][];
         };
         /** @description A time in which acknowledged events may be missing, because data was lost for good. */
         Lost: {
@@ -4507,6 +4557,29 @@ export interface components {
         LostFileGivenUp: {
             /** @description Number of deletions and replays that resume. */
             go_on: number;
+        };
+        /** @description The lost files of the shards that a node leads. */
+        LostFiles: {
+            /** @description Up to about 1,000 files of each shard, the finest grain first. */
+            data: components["schemas"]["MissingFile"][];
+            /** @description The shards that were searched. */
+            shards: number[];
+        };
+        /** @description A time for which some windows of one width are missing. */
+        LostWindows: {
+            /**
+             * Format: date-time
+             * @description Start of the time.
+             */
+            from: string;
+            grain: components["schemas"]["Grain"];
+            /** @description The tenant whose windows they were. */
+            tenant: string;
+            /**
+             * Format: date-time
+             * @description End of the time, exclusive.
+             */
+            to: string;
         };
         /** @description Metadata of a metric, in Prometheus format. */
         Metadata: {
@@ -4602,6 +4675,22 @@ export interface components {
              * @example EUR
              */
             unit: string;
+        };
+        /** @description A file that is missing or damaged. */
+        MissingFile: {
+            /** @description Name of the file. */
+            file: string;
+            /**
+             * Format: date-time
+             * @description Start of its event times. Null if it is not known.
+             */
+            from: string | null;
+            grain: components["schemas"]["Grain"] | null;
+            /**
+             * Format: date-time
+             * @description End of its event times, exclusive.
+             */
+            to: string | null;
         };
         /** @description The shard to move. */
         MoveRequest: {
@@ -5559,6 +5648,23 @@ export interface components {
              * @description Zero-based position in the array or among the non-empty lines.
              */
             index: number;
+        };
+        /**
+         * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a cached
+         *     copy was uploaded. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
+         *     `given_up`: its shard continues without some or all of it.
+         * @enum {string}
+         */
+        RepairOutcome: "intact" | "put_back" | "rebuilt" | "lost" | "given_up";
+        /** @description Which file to repair. */
+        RepairRequest: {
+            /** @description Name of the file, as `/v1/lake/lost`, an audit or an error reports it. */
+            file: string;
+            /**
+             * @description Whether to continue without what cannot be repaired. Results that need it are incomplete
+             *     from then on. This cannot be undone.
+             */
+            give_up?: boolean;
         };
         /** @description A replay, which recomputes the windows of a metric. */
         Replay: {
@@ -19989,6 +20095,372 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["KeyMade"];
+                };
+            };
+            /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */
+            400: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_json" | "bad_request" | "empty_body";
+                    };
+                };
+            };
+            /** @description `unauthorized`: this needs a key. */
+            401: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "unauthorized";
+                    };
+                };
+            };
+            /** @description `forbidden`: permission denied. */
+            403: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "forbidden";
+                    };
+                };
+            };
+            /** @description `not_found`: not found. */
+            404: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "not_found";
+                    };
+                };
+            };
+            /** @description `request_timeout`: the request did not arrive in time. */
+            408: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "request_timeout";
+                    };
+                };
+            };
+            /** @description `body_too_large`: the body is too large. */
+            413: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "body_too_large";
+                    };
+                };
+            };
+            /** @description The URL is longer than 64 KiB. The response has no body. */
+            414: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `bad_parameter`: a parameter is not valid. */
+            422: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_parameter";
+                    };
+                };
+            };
+            /** @description `overloaded`: the node is busy. `rate_limited`: this client exceeds its limit. */
+            429: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "overloaded" | "rate_limited";
+                    };
+                };
+            };
+            /** @description The headers are larger than 256 KiB. The response has no body. */
+            431: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `internal`: internal error. */
+            500: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "internal";
+                    };
+                };
+            };
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. */
+            503: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "partly_durable" | "shard_unavailable" | "shutting_down" | "storage_failed";
+                    };
+                };
+            };
+            /** @description `disk_full`: the disk is nearly full. */
+            507: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "disk_full";
+                    };
+                };
+            };
+        };
+    };
+    list_lost_files: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The lost files. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LostFiles"];
+                };
+            };
+            /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */
+            400: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_json" | "bad_request" | "empty_body";
+                    };
+                };
+            };
+            /** @description `unauthorized`: this needs a key. */
+            401: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "unauthorized";
+                    };
+                };
+            };
+            /** @description `forbidden`: permission denied. */
+            403: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "forbidden";
+                    };
+                };
+            };
+            /** @description `not_found`: not found. */
+            404: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "not_found";
+                    };
+                };
+            };
+            /** @description `request_timeout`: the request did not arrive in time. */
+            408: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "request_timeout";
+                    };
+                };
+            };
+            /** @description `body_too_large`: the body is too large. */
+            413: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "body_too_large";
+                    };
+                };
+            };
+            /** @description The URL is longer than 64 KiB. The response has no body. */
+            414: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `bad_parameter`: a parameter is not valid. */
+            422: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_parameter";
+                    };
+                };
+            };
+            /** @description `overloaded`: the node is busy. `rate_limited`: this client exceeds its limit. */
+            429: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "overloaded" | "rate_limited";
+                    };
+                };
+            };
+            /** @description The headers are larger than 256 KiB. The response has no body. */
+            431: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `internal`: internal error. */
+            500: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "internal";
+                    };
+                };
+            };
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. */
+            503: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "partly_durable" | "shard_unavailable" | "shutting_down" | "storage_failed";
+                    };
+                };
+            };
+            /** @description `disk_full`: the disk is nearly full. */
+            507: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "disk_full";
+                    };
+                };
+            };
+        };
+    };
+    repair_file: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RepairRequest"];
+            };
+        };
+        responses: {
+            /** @description What became of the file. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Repaired"];
                 };
             };
             /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */

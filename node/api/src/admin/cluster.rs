@@ -2,6 +2,7 @@
 
 mod actors;
 mod losses;
+pub(super) mod lost_files;
 mod moves;
 mod recovery;
 mod view;
@@ -21,6 +22,8 @@ pub fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(moves::rebalance))
         .routes(routes!(moves::remove))
         .routes(routes!(recovery::recover))
+        .routes(routes!(lost_files::list))
+        .routes(routes!(lost_files::repair))
         .routes(routes!(losses::list))
         .routes(routes!(losses::dismiss))
 }

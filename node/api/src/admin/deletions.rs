@@ -21,7 +21,9 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::cluster::lost_files::repair_file;
 use crate::caller::Caller;
+use crate::lake::repair::{GiveUp, RepairOutcome};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
@@ -456,15 +458,17 @@ async fn give_up(
     let (router, by) = (&app.router, caller.author());
     let refused = |why| bad("file", format!("the file was not given up: {why}"));
     let go_on = unreadable_files::give_up(router, &by, &file).await.map_err(refused)?;
-    if go_on == 0
-        && !app.tables.history().give_up_lost(router, &by, &file).await.map_err(refused)?
-    {
-        let shown: String = file.chars().take(200).collect();
-        let detail = format!(
-            "no shard that this node leads has a file of events {shown}: `tallymesh audit` names \
-             damaged files, and `tallymesh cluster status` the leaders of their shards"
-        );
-        return Err(Problem::new(ErrorCode::NotFound, detail).field("file").into());
+    if go_on == 0 {
+        let done = repair_file(&app, &caller, &file, GiveUp::RawEvents).await?;
+        match done.outcome {
+            RepairOutcome::GivenUp => {}
+            RepairOutcome::Lost => return Err(refused(done.why).into()),
+            _ => {
+                return Err(
+                    refused("this node can read the file, or it is archived".to_owned()).into()
+                );
+            }
+        }
     }
     Ok(Json(LostFileGivenUp { go_on }))
 }

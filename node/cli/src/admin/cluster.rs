@@ -9,7 +9,7 @@ mod moves;
 mod picture;
 mod settings;
 mod shards;
-mod status;
+pub(super) mod status;
 mod view;
 
 use crate::CliError;

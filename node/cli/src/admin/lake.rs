@@ -1,4 +1,7 @@
-//! `tallymesh lake`: shows where history is stored, and how other programs can read it.
+//! `tallymesh lake`: shows where history is stored and how other programs can read it, and
+//! repairs it.
+
+pub(crate) mod repair;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -30,6 +33,8 @@ enum Action {
     Status(StatusArgs),
     /// Print commands for reading the open (Iceberg) tables from DuckDB, ClickHouse and Python
     Url(UrlArgs),
+    /// Find missing or damaged files, and put them back or rebuild them
+    Repair(repair::RepairArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -50,6 +55,7 @@ struct StatusArgs {
 pub async fn run(args: LakeArgs) -> Result<(), CliError> {
     let args = match args.action {
         Action::Status(args) => args,
+        Action::Repair(args) => return repair::run(args).await,
         Action::Url(args) => return url(&args.server).await,
     };
     let cluster: Value = Client::new(&args.server)?.get_json("/v1/cluster", &[]).await?;

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tallymesh_protocol::query::events::{EVENTS_MAX, EventRecord, EventsPage, EventsReceipt};
 
 use super::tail::event_text;
+use crate::admin::lake::repair::try_repair;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, print_text};
 
@@ -53,7 +54,8 @@ enum Action {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Such a file fails queries and backups, and deletions wait for it. Try to \
                         restore it first; they then resume automatically. Unless a deletion or a \
-                        replay waits for the file, ask the node that leads its shard.
+                        replay waits for the file, ask the node that leads its shard. `tallymesh \
+                        lake repair` finds all lost files by itself.
 
 The events in the file are permanently lost: searches, funnels and later replays will not include \
                         them. Existing counts are kept.")]
@@ -122,6 +124,10 @@ pub async fn run(args: EventsArgs) -> Result<(), CliError> {
 }
 
 async fn give_up(args: GiveUpArgs) -> Result<(), CliError> {
+    if try_repair(&args.server, &args.file).await? {
+        eprintln!("{} could be repaired, so nothing was given up.", args.file);
+        return Ok(());
+    }
     let client = Client::new(&args.server)?;
     let asked = json!({"file": args.file});
     let done: Value = client
@@ -258,7 +264,8 @@ fn footer(shown: u64, has_more: bool, receipt: &EventsReceipt) -> String {
         ));
     }
     // Both times have the same format, so they can be compared as text.
-    if let Some(since) = receipt.kept_since.as_ref().filter(|since| **since > receipt.from) {
+    let kept_since = receipt.kept_since.as_ref().filter(|_| receipt.lost.is_none());
+    if let Some(since) = kept_since.filter(|since| **since > receipt.from) {
         parts.push(format!(
             "some events that arrived before {since} are no longer kept (retention.raw)"
         ));

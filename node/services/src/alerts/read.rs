@@ -318,7 +318,7 @@ impl Reader<'_> {
         if gathered.is_cut() {
             return Err(Problem::new(
                 ErrorCode::GrainUnavailable,
-                "some of the data for this rule was deleted to free disk space",
+                "some of the data for this rule was lost, or deleted to free disk space",
             ));
         }
         self.warning = self.warning.take().or_else(|| self.run.warnings(&prepared).pop());

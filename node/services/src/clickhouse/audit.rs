@@ -336,11 +336,17 @@ impl Export {
             for ((start_ms, metric), both) in
                 by_metric(grain, &ours, windows.into_iter(), &looked.metric_of)
             {
-                // ClickHouse may keep windows that have expired here.
-                let expired = &looked.names.expired;
-                if metric.and_then(|metric| looked.name_of(metric)).is_some_and(|name| {
-                    start_ms < expired.whole_from_ms(&agreed, name, grain, now_ms)
-                }) {
+                // ClickHouse may keep windows that have expired here, or were given up.
+                let Names { expired, lost, .. } = &looked.names;
+                let to_ms = start_ms + grain.max(Grain::Hour).ms();
+                let is_gone = match metric.and_then(|metric| looked.name_of(metric)) {
+                    Some(name) => {
+                        start_ms < expired.whole_from_ms(&agreed, name, grain, now_ms)
+                            || lost.of(&name.1).touch(grain, start_ms..to_ms)
+                    }
+                    None => lost.touch(grain, &(start_ms..to_ms)),
+                };
+                if is_gone {
                     continue;
                 }
                 looked.theirs +=
@@ -356,7 +362,6 @@ impl Export {
                 );
                 looked.differences.push(difference);
                 if let Some(metric) = metric.filter(|_| looked.again.len() < REWRITTEN_MAX) {
-                    let to_ms = start_ms + grain.max(Grain::Hour).ms();
                     looked.again.push(Differing { shard, metric, from_ms: start_ms, to_ms, index });
                 }
             }

@@ -219,7 +219,7 @@ impl Export {
                 };
                 for (&(_, metric), sums) in sums.range(metrics.clone()) {
                     let is_due = |name: &MetricName| {
-                        !is_there(name, sums) && !self.is_past_own_time(names, name, hour)
+                        !is_there(name, sums) && !self.is_gone(names, name, hour)
                     };
                     if names.metrics.get(metric as usize).is_some_and(is_due) {
                         let (from_ms, to_ms) = (hour.from_ms, hour.to_ms);
@@ -259,14 +259,14 @@ impl Export {
         there: &BTreeMap<MetricName, Sums>,
     ) -> Result<(), Failure> {
         let (shard, epoch) = (names.shard, self.epoch());
-        if epoch == 0 || there.keys().any(|metric| self.is_past_own_time(names, metric, stretch)) {
+        if epoch == 0 || there.keys().any(|metric| self.is_gone(names, metric, stretch)) {
             return Ok(());
         }
         let replicas = self.prepare().await?;
         let old = replicas
             .on_first(|one| compare::written_before(one, stretch, shard, None, version(epoch, 0)))
             .await?;
-        self.withdraw_missing(shard, stretch, old).await
+        self.withdraw_missing(names, stretch, old).await
     }
 
     /// Marks as deleted the windows of a metric that a replay has replaced, up to log entry
@@ -278,7 +278,7 @@ impl Export {
         metric: &MetricName,
         index: u64,
     ) -> Result<(), Failure> {
-        if self.is_past_own_time(names, metric, stretch) {
+        if self.is_gone(names, metric, stretch) {
             return Ok(());
         }
         let (shard, newer) = (names.shard, version(self.epoch(), index.saturating_add(1)));
@@ -286,12 +286,12 @@ impl Export {
         let old = replicas
             .on_first(|one| compare::written_before(one, stretch, shard, Some(metric), newer))
             .await?;
-        self.withdraw_missing(shard, stretch, old).await
+        self.withdraw_missing(names, stretch, old).await
     }
 
     /// Whether the windows are missing from the shard because the metric's retention has expired
-    /// them. Such windows stay in ClickHouse.
-    fn is_past_own_time(&self, names: &Names, metric: &MetricName, stretch: Stretch) -> bool {
+    /// them, or their file was given up. Such windows stay in ClickHouse.
+    fn is_gone(&self, names: &Names, metric: &MetricName, stretch: Stretch) -> bool {
         let whole_from_ms = names.expired.whole_from_ms(
             &self.router.agreed(),
             metric,
@@ -299,19 +299,20 @@ impl Export {
             self.clock.wall_ms(),
         );
         stretch.from_ms < whole_from_ms
+            || names.lost.of(&metric.1).touch(stretch.grain, stretch.from_ms..stretch.to_ms)
     }
 
     /// Marks windows as deleted in ClickHouse if the shard does not have them.
     async fn withdraw_missing(
         &self,
-        shard: ShardId,
+        names: &Names,
         stretch: Stretch,
         old: BTreeSet<(i64, u64)>,
     ) -> Result<(), Failure> {
         if old.is_empty() {
             return Ok(());
         }
-        let epoch = self.epoch();
+        let (shard, epoch) = (names.shard, self.epoch());
         let keys = |windows: &mut dyn Iterator<Item = Counted>| {
             windows.map(|window| (window.start_ms, window.row_key)).collect()
         };
@@ -319,6 +320,9 @@ impl Export {
             count(&self.router, shard, None, stretch, Wants::default(), keys)
                 .await
                 .map_err(|_| unread(shard))?;
+        // A file may have been given up since the comparison began.
+        let lost = look(&self.router, shard, |state| state.lost_windows().clone()).await;
+        lost.filter(|lost| *lost == names.lost).ok_or_else(|| unread(shard))?;
         let gone: Vec<(i64, u64)> = old.difference(&ours).copied().collect();
         let place = self.spreads().place_of(shard.0, stretch.from_ms);
         let (replicas, version) = (self.prepare().await?, version(epoch, index));

@@ -13,7 +13,7 @@ use tallymesh_protocol::hash::{ShardId, key_hash};
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::RowKeys;
-use tallymesh_storage::windows::Departed;
+use tallymesh_storage::windows::{Departed, LostWindows};
 
 use super::HISTORY_TIMEOUT;
 use super::read::{Expired, look, undecodable};
@@ -24,12 +24,19 @@ pub struct Names {
     pub keys: Arc<RowKeys>,
     pub metrics: Vec<MetricName>,
     pub expired: Expired,
+    /// ClickHouse may have the last copy of these windows.
+    pub lost: LostWindows,
 }
 
 impl Names {
     pub fn of(shard: ShardId, state: &ShardState) -> Self {
-        let expired = Expired::of(state);
-        Self { shard, keys: state.row_keys().into(), metrics: state.metric_names(), expired }
+        Self {
+            shard,
+            keys: state.row_keys().into(),
+            metrics: state.metric_names(),
+            expired: Expired::of(state),
+            lost: state.lost_windows().clone(),
+        }
     }
 }
 

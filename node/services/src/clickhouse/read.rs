@@ -16,7 +16,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::{ExtraKeys, PinnedKeys, PinnedWindows, WindowsOf};
-use tallymesh_storage::windows::{OwnGone, WindowRow};
+use tallymesh_storage::windows::{LostWindows, OwnGone, WindowRow};
 use tokio::time::Instant;
 
 use super::files::{BatchFiles, Unreadable};
@@ -128,6 +128,7 @@ pub struct RollupReader {
     /// same retention.
     own_whole_from_ms: Option<HashMap<(MetricName, Grain), i64>>,
     expired: Expired,
+    lost: LostWindows,
     now_ms: i64,
     rows: u64,
 }
@@ -177,12 +178,13 @@ impl RollupReader {
                 .into_iter()
                 .map(|grain| (grain, state.pin_windows(grain, &windows)))
                 .collect();
-            (state.applied_index(), state.pin_keys(&windows), pinned, Expired::of(state))
+            let lost = state.lost_windows().clone();
+            (state.applied_index(), state.pin_keys(&windows), pinned, Expired::of(state), lost)
         };
         // Read the epoch before the data: if it increases meanwhile, the rows must not seem newer
         // than they are.
         let epoch = export.epoch();
-        let (index, keys, pinned, expired) =
+        let (index, keys, pinned, expired, lost) =
             look(&export.router, shard, pin).await.ok_or(ReadError::NoAnswer)?;
         export.router.know_definitions_of(shard).await.map_err(|_| ReadError::NoAnswer)?;
         let agreed = export.router.agreed();
@@ -214,6 +216,7 @@ impl RollupReader {
             version: version(epoch, index),
             own_whole_from_ms: has_own_times(&agreed).then(HashMap::new),
             expired,
+            lost,
             now_ms,
             agreed,
             default_dimensions: DEFAULT_DIMENSIONS.map(str::to_owned).to_vec(),
@@ -236,7 +239,8 @@ impl RollupReader {
             let key =
                 self.keys.get(window.key).or_else(|| KeyView::parse(extra.get(window.key)?.0));
             let (Some(key), Some(time)) = (key, date_time(window.start_ms)) else { continue };
-            if window.start_ms < *whole_from_ms {
+            let start = window.start_ms..window.start_ms + 1;
+            if window.start_ms < *whole_from_ms || self.lost.of(key.tenant).touch(*grain, start) {
                 continue;
             }
             if let Some(known) = &mut self.own_whole_from_ms {

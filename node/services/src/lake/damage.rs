@@ -37,7 +37,11 @@ impl History {
             Err(why) => Err(why),
         };
         let Err(why) = here else { return here };
-        let (bytes, file) = (elsewhere(others, kept).await.ok_or(why)?, kept.file.clone());
+        let found = elsewhere(others, kept).await;
+        if found.is_none() && !kept.is_stored() && !kept.is_excused() {
+            self.suspects.add(&kept.file);
+        }
+        let (bytes, file) = (found.ok_or(why)?, kept.file.clone());
         checked(move || open(&file, bytes)).await
     }
 

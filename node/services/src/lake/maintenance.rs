@@ -130,6 +130,11 @@ impl Maintenance {
         self.warnings.lock().iter().cloned().chain(of_expiry).chain(of_merges).collect()
     }
 
+    pub fn forget_postponed(&self, name: &str) {
+        self.postponed_expiry.remove(name);
+        self.postponed_merges.remove(name);
+    }
+
     fn postponed(&self, task: Task) -> &Postponed {
         match task {
             Task::MergeWindows | Task::MergeEvents => &self.postponed_merges,

@@ -65,6 +65,10 @@ impl Postponed {
         self.0.lock().insert(kept.file.name.clone(), failure);
     }
 
+    pub fn remove(&self, name: &str) {
+        self.0.lock().remove(name);
+    }
+
     /// What `/health` says about these files.
     pub fn warning(&self, what: &str) -> Option<String> {
         let postponed = self.0.lock();

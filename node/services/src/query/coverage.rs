@@ -233,6 +233,7 @@ impl Run {
         self.has_all(counted, retention, now_ms).await
     }
 
+    /// The number of events in the windows of a plan. `None` if some of them are gone.
     async fn total(
         &self,
         metric: MetricSelector,
@@ -252,10 +253,11 @@ impl Run {
         };
         let gathered =
             self.service().shared.router.query(Arc::new(query), self.left(), Partial::Allow).await;
-        let of_shard = |answer: PartialAnswer| -> u64 {
-            answer.with_cells_only().cells.iter().map(|cell| cell.values.count).sum()
+        let of_shard = |answer: PartialAnswer| -> Option<u64> {
+            (!answer.is_cut)
+                .then(|| answer.with_cells_only().cells.iter().map(|cell| cell.values.count).sum())
         };
-        gathered.answers.into_iter().map(|(_, answer)| answer.ok().map(of_shard)).sum()
+        gathered.answers.into_iter().map(|(_, answer)| answer.ok().and_then(of_shard)).sum()
     }
 }
 

@@ -241,7 +241,7 @@ async fn fetch(
     }
     match ask_of_leaf(run, &leaf, &fetch, &distinct, with_silent, now_ms).await {
         Ok((prepared, gathered, presence)) => {
-            if gathered.is_cut()
+            if (gathered.is_cut() && run.lost(&prepared).is_none())
                 || plan_windows(&distinct, retention_of(run, [&leaf]), now_ms)?.reaches_expired
             {
                 notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));

@@ -1,6 +1,7 @@
 //! Runs a prepared query: asks all shards, merges their answers and lays out the rows.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -95,8 +96,7 @@ impl Run {
         // This comes first, because a replay may end after the shards have answered.
         let uncounted = self.uncounted(prepared);
         let mut answer = self.answer_from_best_source(prepared).await?;
-        answer.receipt.lost = self.lost(prepared);
-        answer.receipt.complete &= uncounted.is_empty() && answer.receipt.lost.is_none();
+        answer.receipt.complete &= uncounted.is_empty();
         answer.receipt.uncounted = uncounted;
         Ok(answer)
     }
@@ -122,10 +122,27 @@ impl Run {
         ranges_of(prepared).filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The time that a query reads, and of which a recovery may have lost events.
-    fn lost(&self, prepared: &Arc<PreparedQuery>) -> Option<Lost> {
-        let reads = ranges_of(prepared).map(|(_, range)| range.reads());
-        self.service.agreed().losses().within(reads.map(|read| read.from_ms..read.to_ms))
+    /// The time that a query reads, and of which events or windows may have been lost.
+    pub(crate) fn lost(&self, prepared: &Arc<PreparedQuery>) -> Option<Lost> {
+        let (agreed, mut times) = (self.service.agreed(), Vec::new());
+        let losses = agreed.losses();
+        for (part, range) in ranges_of(prepared) {
+            let read = range.reads().from_ms..range.reads().to_ms;
+            times.extend(losses.times_within(read.clone()));
+            if part.reads_events() {
+                times.extend(self.lost_events(read));
+            } else {
+                let windows = losses.windows_of(&self.caller.tenant);
+                times.extend(gap::lost_in(&range.shard_query.plan, windows));
+            }
+        }
+        Lost::spanning(times.into_iter())
+    }
+
+    /// The part of some times for which raw events were given up. It may be empty.
+    fn lost_events(&self, read: Range<i64>) -> Option<Range<i64>> {
+        let before_ms = self.service.agreed().lost_events_before_ms(self.service.now_ms())?;
+        Some(read.start..read.end.min(before_ms))
     }
 
     /// Warnings about [`Uncounted`] and [`Lost`] time, for the answers that have no receipt.
@@ -139,18 +156,26 @@ impl Run {
         prepared: &Arc<PreparedQuery>,
     ) -> Result<Answer, Problem> {
         let Some(counted) = self.by_windows(prepared).await else {
-            return self.answer_as_planned(prepared).await;
+            return self.answer_with_losses(prepared).await;
         };
-        let answer = self.answer_as_planned(&counted).await?;
-        if answer.receipt.other_share <= OTHER_SHARE_MAX {
+        let answer = self.answer_with_losses(&counted).await?;
+        let lost_only_windows = answer.receipt.lost.is_some() && self.lost(prepared).is_none();
+        if answer.receipt.other_share <= OTHER_SHARE_MAX && !lost_only_windows {
             return Ok(answer);
         }
         // The raw events may have been deleted already. In that case, fall back on the answer from
         // windows.
-        match self.answer_as_planned(prepared).await {
+        match self.answer_with_losses(prepared).await {
             Ok(read) if read.receipt.complete => Ok(read),
             _ => Ok(answer),
         }
+    }
+
+    async fn answer_with_losses(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
+        let mut answer = self.answer_as_planned(prepared).await?;
+        answer.receipt.lost = self.lost(prepared);
+        answer.receipt.complete &= answer.receipt.lost.is_none();
+        Ok(answer)
     }
 
     /// Answers a query or formula. With `top`, a first query finds the leading groups, and a second
@@ -389,7 +414,9 @@ impl Run {
         );
         let mut page = prepared.page(shards, answers, self.age().as_millis() as u64)?;
         let read = prepared.range.from_ms..prepared.range.to_ms;
-        page.receipt.lost = self.service.agreed().losses().within([read]);
+        let agreed = self.service.agreed();
+        let times = agreed.losses().times_within(read.clone()).chain(self.lost_events(read));
+        page.receipt.lost = Lost::spanning(times);
         let is_all = page.cursor.is_none() && page.receipt.complete && page.receipt.lost.is_none();
         let Some(name) = prepared.event.as_ref().filter(|_| is_all && page.data.is_empty()) else {
             return Ok(page);

@@ -262,6 +262,7 @@ impl Sql {
             }
             tables = self.tables(tenant);
         }
+        let (agreed, now_ms) = (self.router.agreed(), self.router.clock().wall_ms());
         let mut asked = SqlStatement {
             number: held.number,
             scope: self.hasher.hash_one(tenant.as_str()),
@@ -277,6 +278,8 @@ impl Sql {
             tables,
             uncounted: self.uncounted(tenant),
             lost: self.lost(),
+            lost_windows: agreed.lost_windows_of(tenant, now_ms),
+            lost_events_before_ms: agreed.lost_events_before_ms(now_ms),
             client: question.client.clone(),
             fragment: None,
         };

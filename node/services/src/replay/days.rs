@@ -35,7 +35,7 @@ const LOOK_TIME_MAX: Duration = Duration::from_secs(15);
 const GONE: &str = "some of their raw events no longer exist: they were not kept, have expired, \
                     or were deleted to free disk space";
 const UNKNOWN: &str = "some of their raw events may no longer exist, and the counts that would \
-                       tell have expired";
+                       tell have expired or were lost";
 
 /// Days that are not recomputed, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -283,10 +283,13 @@ pub async fn survey(
     let in_metrics =
         most_in(router, tenant, metrics, Days { to_ms: day_ms(first), ..range }).await?;
     let counted_since_ms = counted_since_ms(router, tenant, names);
+    let lost = router.agreed().losses().windows_of(tenant).clone();
     let (mut looked, until) = (DaySurvey::default(), Instant::now() + LOOK_TIME_MAX);
     for (at, counted) in events.iter().copied().enumerate() {
         let day = Days { from_ms: day_ms(at), to_ms: day_ms(at) + DAY_MS };
-        let why = if at >= first || (counted, in_metrics[at]) == (0, 0) {
+        let why = if at < first && lost.touch(Grain::Day, day.from_ms..day.to_ms) {
+            Some(UNKNOWN.to_owned())
+        } else if at >= first || (counted, in_metrics[at]) == (0, 0) {
             None
         } else if in_metrics[at] > 0 && Some(day.from_ms) < counted_since_ms {
             Some(UNKNOWN.to_owned())

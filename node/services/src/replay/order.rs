@@ -266,7 +266,7 @@ impl FileWait {
         let how = if *is_raw {
             format!("; to go on without its events: tallymesh events give-up '{file}'")
         } else {
-            String::new()
+            "; if it is lost: tallymesh lake repair".to_owned()
         };
         format!(
             "waits for the file {file}, which cannot be read: {why}. It goes on by itself when it \

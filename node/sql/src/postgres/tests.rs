@@ -90,6 +90,8 @@ impl Bench {
             tables: vec![events()],
             uncounted: Vec::new(),
             lost: Vec::new(),
+            lost_events_before_ms: None,
+            lost_windows: Default::default(),
             client: Some(client),
             fragment: None,
         };

@@ -25,7 +25,8 @@ pub fn read_by(
     asked: &SqlStatement,
     state: &dyn Session,
 ) -> Result<Option<NoteIncomplete>> {
-    if asked.uncounted.is_empty() && asked.lost.is_empty() {
+    let lost_nothing = [None, Some(0)].into_iter().all(|of| lost_in(asked, of).is_empty());
+    if asked.uncounted.is_empty() && lost_nothing {
         return Ok(None);
     }
     let (mut uncounted, mut lost) = (BTreeSet::new(), BTreeSet::new());
@@ -40,9 +41,12 @@ pub fn read_by(
             let (schema, filters) = (scan.source.schema(), unnormalize_cols(scan.filters.clone()));
             let filters = filters.into_iter().filter_map(|one| compile(state, one, &schema).ok());
             let filter = conjunction_opt(filters);
-            let of_lost = windows_in(asked.lost.iter().cloned(), width_ms);
-            lost.extend(of_lost.matching(0..asked.lost.len(), &schema, filter.as_ref()));
-            if scan.table_name.table() != EVENTS {
+            let has_windows = scan.table_name.table() != EVENTS;
+            let times = lost_in(asked, has_windows.then_some(width_ms));
+            let of_lost = windows_in(times.iter().cloned(), width_ms);
+            let ends = times.iter().map(|time| (time.start, time.end));
+            lost.extend(of_lost.matching(ends, &schema, filter.as_ref()));
+            if has_windows {
                 let bounds = bounds(&asked.uncounted, width_ms);
                 uncounted.extend(bounds.matching(&asked.uncounted, &schema, filter.as_ref()));
             }
@@ -52,8 +56,17 @@ pub fn read_by(
     Ok((!uncounted.is_empty() || !lost.is_empty()).then(|| NoteIncomplete {
         number: asked.number,
         uncounted: uncounted.into_iter().cloned().collect(),
-        lost: lost.into_iter().map(|at| asked.lost[at].clone()).collect(),
+        lost: lost.into_iter().map(|(from_ms, to_ms)| from_ms..to_ms).collect(),
     }))
+}
+
+/// The lost times that concern raw events, or windows of a width. Wider windows count too, because
+/// the metric engine may read them instead.
+fn lost_in(asked: &SqlStatement, width_ms: Option<i64>) -> Vec<Range<i64>> {
+    let windows = asked.lost_windows.iter();
+    let read = windows.filter(|(grain, _)| width_ms.is_some_and(|width_ms| grain.ms() >= width_ms));
+    let events = asked.lost_events_before_ms.filter(|_| width_ms.is_none()).map(|ms| 0..ms);
+    asked.lost.iter().cloned().chain(read.map(|(_, times)| times)).chain(events).collect()
 }
 
 /// For each time, the bounds of the windows of this width that it touches.

@@ -9,6 +9,7 @@ use tallymesh_protocol::time::HOUR_MS;
 
 use super::*;
 use crate::http::harness::ForwardClock;
+use crate::http::lake::repair::{empty_memory, lose, repair};
 use crate::http::lake::{crowded, files};
 
 /// Windows that exist only in files are exported too, and a late event exports its whole window
@@ -42,6 +43,34 @@ async fn clickhouse_has_what_left_the_shards_for_files() {
             .expect("it is dropped");
     }
     until_equal(&node, &server, "after a deletion").await;
+
+    // ClickHouse keeps the last copy of hours that the node gives up.
+    let hours = async || of_clickhouse(&server, "states_hourly").await.expect("answers");
+    let before = hours().await;
+    empty_memory(&mut node).await;
+    lose(&mut node, "rollups_1h").await;
+    lose(&mut node, "rollups_1m").await;
+    assert_eq!(repair(&node, &["--give-up", "--yes"]).await.0, 0);
+    assert_eq!(node.post_ndjson(events(1_610, 1_700)).await.status, 200);
+    let audit = node.audit("from=2026-01-01&to=2026-01-11").await;
+    assert_eq!(audit["result"], "agrees", "{audit}");
+    let all = Some(of_the_node(&node).await);
+    in_time("late events", async { while of_clickhouse(&server, "states_daily").await != all {} })
+        .await;
+    assert_eq!(hours().await, before);
+
+    // The later hours of the last of those days are still compared, and written again.
+    let evening = events_at(2_000, 2_030, |_| NEW_YEAR_MS + 71 * HOUR_MS);
+    assert_eq!(node.post_ndjson(evening).await.status, 200);
+    in_time("the evening", async { while hours().await == before {} }).await;
+    node.restart_with(|config| config.clickhouse.url.clear()).await;
+    let whole = hours().await;
+    let delete = "ALTER TABLE analytics.rollups_1h DELETE WHERE time = toDateTime('2026-01-03 \
+                  23:00:00', 'UTC') SETTINGS mutations_sync = 1";
+    server.run(delete).await.expect("deletes");
+    assert_eq!(hours().await, before);
+    node.restart_with(with_clickhouse).await;
+    in_time("the evening is back", async { while hours().await != whole {} }).await;
 }
 
 /// Some events were moved to files before the export was configured, some are sent twice, and some

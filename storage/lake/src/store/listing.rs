@@ -11,12 +11,13 @@ impl Lake {
     /// Names of up to `names_max` files of each shard, current or not. Those that are not wanted do
     /// not count, so however many of them there are, they hide no others. Shards share their
     /// folders, so this goes through the whole store even if only one shard's files are wanted.
+    /// `is_wanted` gets the shard, the name and the size in bytes.
     ///
     /// # Errors
     /// Errors of the store.
     pub async fn list_where(
         &self,
-        is_wanted: &(dyn Fn(ShardId, &str) -> bool + Sync),
+        is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
         names_max: usize,
     ) -> Result<BTreeMap<ShardId, Vec<String>>, LakeError> {
         let mut found = BTreeMap::<ShardId, Vec<String>>::new();
@@ -25,7 +26,7 @@ impl Lake {
             let name = object.location.as_ref().strip_prefix(self.prefix.as_ref());
             if let Some(name) = name.map(|name| name.trim_start_matches('/'))
                 && let Some(shard) = object.location.filename().and_then(shard_of)
-                && is_wanted(shard, name)
+                && is_wanted(shard, name, object.size)
             {
                 let names = found.entry(shard).or_default();
                 if names.len() < names_max {

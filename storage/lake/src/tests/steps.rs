@@ -134,7 +134,7 @@ async fn lose_leaders(turn: u64, first: &[Event], late: &[Event], faults: Vec<Fa
         "by fate {moved:?}; left, merged, stored {kinds:?}"
     );
     // Unreferenced files are in the store too, and are removed by a sweep.
-    let mut listed = lake.list_where(&|_, _| true, usize::MAX).await.expect("lists");
+    let mut listed = lake.list_where(&|_, _, _| true, usize::MAX).await.expect("lists");
     let listed = listed.remove(&SHARD).unwrap_or_default();
     assert!(
         left.state

@@ -30,9 +30,9 @@ fn one_listing_has_the_files_of_every_shard() {
         for name in of_none.into_iter().chain([first.as_str(), "z/3-2.parquet", other.as_str()]) {
             lake.write(name, Vec::new().into()).await.expect("writes");
         }
-        let listed = lake.list_where(&|_, name| !name.starts_with('z'), usize::MAX).await;
+        let listed = lake.list_where(&|_, name, _| !name.starts_with('z'), usize::MAX).await;
         assert_eq!(listed.expect("lists"), BTreeMap::from([(SHARD, named)]));
-        let listed = lake.list_where(&|_, name| name.starts_with('z'), 1).await;
+        let listed = lake.list_where(&|_, name, _| name.starts_with('z'), 1).await;
         assert_eq!(
             listed.expect("lists"),
             BTreeMap::from([(SHARD, vec![first]), (ShardId(30), vec![other])]),

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::time::Grain;
+use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::MetricName;
 use crate::shard::changes::ChangesSave;
 use crate::shard::keys::MetricKeys;
 use crate::shard::{Counters, ShardState};
-use crate::windows::WindowsSave;
+use crate::windows::{LostWindows, WindowsSave};
 
 /// The state at one log index. Windows are shared with the live state; open rows are copied.
 pub struct InMemory {
@@ -33,6 +33,7 @@ pub struct InMemory {
     pub(super) whole_from_ms: [i64; 3],
     /// Like `whole_from_ms`, for classes with a shorter retention of their own.
     own_whole_from_ms: HashMap<u32, [i64; 3]>,
+    lost: LostWindows,
 }
 
 impl ShardState {
@@ -87,6 +88,7 @@ impl ShardState {
             left_out: BTreeSet::new(),
             whole_from_ms: Grain::ALL.map(whole_from_ms),
             own_whole_from_ms,
+            lost: self.lost_windows().clone(),
         }
     }
 }
@@ -112,10 +114,14 @@ impl InMemory {
             .collect();
     }
 
-    /// Whether a window of this class of metrics may already have been deleted because the class
-    /// has its own, shorter retention.
-    pub(super) fn is_past_own(&self, class: u32, grain: Grain, start_ms: i64) -> bool {
-        self.own_whole_from_ms.get(&class).is_some_and(|from_ms| start_ms < from_ms[grain as usize])
+    /// Whether a class of metrics may lack windows of some grain on a day, because it has a shorter
+    /// retention of its own, or a file was given up.
+    pub(super) fn is_incomplete(&self, class: u32, day_ms: i64) -> bool {
+        let from_ms = self.own_whole_from_ms.get(&class);
+        Grain::ALL.into_iter().any(|grain| {
+            from_ms.is_some_and(|from_ms| day_ms < from_ms[grain as usize])
+                || self.lost.touch(grain, &(day_ms..day_ms + DAY_MS))
+        })
     }
 
     /// Returns, for each class of metrics, whether it consists of a single metric.

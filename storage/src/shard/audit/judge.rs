@@ -181,8 +181,8 @@ impl Judge {
             };
             let mut there = files.map(in_files).transpose()?;
             departed.add(memory, &part, &mut here, there.as_mut(), should_stop)?;
-            leave_out_own(memory, &mut here);
-            there.iter_mut().for_each(|there| leave_out_own(memory, there));
+            leave_out_incomplete(memory, &mut here);
+            there.iter_mut().for_each(|there| leave_out_incomplete(memory, there));
             let whole_from_ms = Grain::ALL.map(|grain| {
                 memory.whole_from_ms[grain as usize].max(departed.read_from_ms[grain as usize])
             });
@@ -353,15 +353,14 @@ pub(super) fn of_window(
     }
 }
 
-/// Excludes the days on which a metric is past its own retention. They are excluded at every grain,
-/// so that the grains still agree.
-fn leave_out_own(memory: &InMemory, tallies: &mut [Tally; 3]) {
-    let is_past = |class: u32, day_ms: i64| {
-        Grain::ALL.into_iter().any(|grain| memory.is_past_own(class, grain, day_ms))
-    };
+/// Excludes the days on which a metric is incomplete. They are excluded at every grain, so that
+/// the grains still agree.
+fn leave_out_incomplete(memory: &InMemory, tallies: &mut [Tally; 3]) {
     for tally in tallies {
-        tally.events.retain(|(class, start_ms), _| !is_past(*class, Grain::Day.floor(*start_ms)));
-        tally.contents.retain(|(class, day_ms), _| !is_past(*class, *day_ms));
+        tally.events.retain(|(class, start_ms), _| {
+            !memory.is_incomplete(*class, Grain::Day.floor(*start_ms))
+        });
+        tally.contents.retain(|(class, day_ms), _| !memory.is_incomplete(*class, *day_ms));
     }
 }
 
@@ -375,11 +374,7 @@ fn hours_of(
     whole: &Range<i64>,
 ) -> HashMap<(u32, i64), Hour> {
     let mut hours: HashMap<(u32, i64), Hour> = HashMap::new();
-    let is_past_own = |class: u32, hour_ms: i64| {
-        Grain::ALL
-            .into_iter()
-            .any(|grain| memory.is_past_own(class, grain, Grain::Day.floor(hour_ms)))
-    };
+    let is_incomplete = |class, hour_ms| memory.is_incomplete(class, Grain::Day.floor(hour_ms));
     for (place, events) in here.iter().filter(|(place, _)| whole.contains(&place.1)) {
         hours.entry(*place).or_default().memory = *events;
     }
@@ -392,7 +387,8 @@ fn hours_of(
         for (&(metric, hour_ms), counted) in
             log.hours.iter().filter(|(place, _)| whole.contains(&place.1))
         {
-            let class = classes.get(metric as usize).filter(|class| !is_past_own(**class, hour_ms));
+            let class =
+                classes.get(metric as usize).filter(|class| !is_incomplete(**class, hour_ms));
             if let Some(&class) = class {
                 let hour = hours.entry((class, hour_ms)).or_default();
                 hour.log = hour.log.plus(*counted);
@@ -405,7 +401,7 @@ fn hours_of(
             let class =
                 memory.class_of_metric(hour.metric).filter(|class| singles[*class as usize])?;
             let counted = Counted { events: hour.events, id_sum: hour.id_sum };
-            (whole.contains(&hour.hour_ms) && !is_past_own(class, hour.hour_ms)).then_some((
+            (whole.contains(&hour.hour_ms) && !is_incomplete(class, hour.hour_ms)).then_some((
                 (class, hour.hour_ms),
                 counted,
                 hour.is_whole,

@@ -26,7 +26,7 @@ impl DimensionNames {
         known.extend_from_slice(names.get(known.len()..).unwrap_or_default());
     }
 
-    pub(in crate::shard) fn get(&self, tenant: &str, metric: &str) -> Option<Vec<String>> {
+    pub fn get(&self, tenant: &str, metric: &str) -> Option<Vec<String>> {
         let own = self.0.get(tenant).and_then(|metrics| metrics.get(metric)).cloned();
         own.or_else(|| {
             let ready_made = ready_made();

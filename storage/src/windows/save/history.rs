@@ -14,7 +14,9 @@ use tallymesh_protocol::history::HistoryFile;
 use self::lists::ListRef;
 use super::WindowsSave;
 use crate::files::{FileRef, ImmutableFiles};
-use crate::windows::history::{Content, History, KeptFile, OwnGone, SavedList, Superseded};
+use crate::windows::history::{
+    Content, History, KeptFile, LostWindows, OwnGone, SavedList, Superseded,
+};
 use crate::{StorageError, checksum};
 
 /// History files in the manifest; see [`crate::windows::history`].
@@ -30,6 +32,8 @@ pub struct HistoryManifest {
     pub evicted: u64,
     #[serde(default, skip_serializing_if = "OwnGone::is_empty")]
     pub own_gone: OwnGone,
+    #[serde(default, skip_serializing_if = "LostWindows::is_empty")]
+    pub lost: LostWindows,
     /// Superseded windows. Files refer to them by position.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub superseded: Vec<Arc<Superseded>>,
@@ -118,6 +122,7 @@ pub(super) fn load_history(
         raw: raw.into(),
         evicted: *evicted,
         own_gone: own_gone.clone().into(),
+        lost: manifest.lost.clone(),
         saved_lists,
         ..History::default()
     })
@@ -170,7 +175,7 @@ impl History {
             words.into_iter().chain(kept.superseded.iter().map(|superseded| superseded.checksum()))
         });
         // Omitted if nothing was ever moved, so that the checksum matches that of older builds.
-        left.chain((self.number > 0).then_some(self.number))
+        left.chain((self.number > 0).then_some(self.number)).chain(self.lost.checksum_words())
     }
 
     /// The names of the snapshot files that hold the content of history files.
@@ -188,7 +193,15 @@ impl History {
             if lists.is_empty() { Entries::of(self.all(), left) } else { Entries::default() };
         let History { number, evicted, ref own_gone, .. } = *self;
         let own_gone = OwnGone::clone(own_gone);
-        HistoryManifest { number, files, lists, evicted, own_gone, superseded }
+        HistoryManifest {
+            number,
+            files,
+            lists,
+            evicted,
+            own_gone,
+            lost: self.lost.clone(),
+            superseded,
+        }
     }
 }
 

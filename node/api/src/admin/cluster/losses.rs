@@ -1,4 +1,4 @@
-//! `/v1/cluster/losses`: what recoveries may have lost.
+//! `/v1/cluster/losses`: what recoveries may have lost, and which files were given up.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -6,7 +6,7 @@ use serde::Serialize;
 use tallymesh_cluster::AdminError;
 use tallymesh_cluster::meta::losses::{self, Loss};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::time::rfc3339;
+use tallymesh_protocol::time::{Grain, rfc3339};
 use utoipa::ToSchema;
 
 use super::moves::refused;
@@ -19,6 +19,26 @@ use crate::{AppState, HttpProblem};
 pub struct Losses {
     /// The losses, oldest first.
     data: Vec<RecordedLoss>,
+    /// The times of files of windows that were given up, until they would have expired.
+    windows: Vec<LostWindows>,
+    /// Some raw events from before this time were given up. Null if none were, or they would have
+    /// expired by now.
+    #[schema(required, format = DateTime)]
+    events_before: Option<String>,
+}
+
+/// A time for which some windows of one width are missing.
+#[derive(Serialize, ToSchema)]
+pub struct LostWindows {
+    /// The tenant whose windows they were.
+    tenant: String,
+    grain: Grain,
+    /// Start of the time.
+    #[schema(format = DateTime)]
+    from: String,
+    /// End of the time, exclusive.
+    #[schema(format = DateTime)]
+    to: String,
 }
 
 /// What one recovery may have lost.
@@ -48,7 +68,21 @@ fn shown((&id, loss): (&u32, &Loss)) -> RecordedLoss {
 #[utoipa::path(get, path = "/v1/cluster/losses", operation_id = "list_losses", tag = "operations",
     responses((status = 200, description = "All losses.", body = Losses), PageProblems))]
 pub async fn list(State(app): State<AppState>) -> Json<Losses> {
-    Json(Losses { data: app.router.agreed().losses().iter().map(shown).collect() })
+    let agreed = app.router.agreed();
+    let windows = agreed.losses().windows().keys().flat_map(|tenant| {
+        let lost = agreed.lost_windows_of(tenant, app.now_ms());
+        Vec::from_iter(lost.iter().map(|(grain, times)| LostWindows {
+            tenant: tenant.to_string(),
+            grain,
+            from: rfc3339(times.start),
+            to: rfc3339(times.end),
+        }))
+    });
+    Json(Losses {
+        data: agreed.losses().iter().map(shown).collect(),
+        windows: windows.collect(),
+        events_before: agreed.lost_events_before_ms(app.now_ms()).map(rfc3339),
+    })
 }
 
 /// Dismiss a loss

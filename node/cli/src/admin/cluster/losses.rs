@@ -62,8 +62,19 @@ pub async fn run(args: LossesArgs) -> Result<(), CliError> {
             json!(ranges(&shards)),
         ]);
     }
+    let windows = all["windows"].as_array().cloned().unwrap_or_default();
+    for lost in &windows {
+        let [grain, tenant, from, to] =
+            ["grain", "tenant", "from", "to"].map(|name| lost[name].as_str().unwrap_or_default());
+        eprintln!("Some {grain} windows of {tenant} were given up, from {from} to {to}.");
+    }
+    if let Some(before) = all["events_before"].as_str() {
+        eprintln!("Some raw events from before {before} were given up. They are still counted.");
+    }
     if table.is_empty() {
-        eprintln!("No losses are recorded.");
+        if windows.is_empty() && all["events_before"].is_null() {
+            eprintln!("No losses are recorded.");
+        }
         return Ok(());
     }
     table.print(args.output.format)

@@ -28,7 +28,8 @@ const READ_BYTES_MAX: u64 = 256 << 20;
 
 const LOST: &str = "Queries that need this file fail. Check who may delete or change objects in \
                     the store. Restore the file from a copy of the bucket or an older version of \
-                    the object: files are never changed once they are written.";
+                    the object: files are never changed once they are written. If there is no \
+                    copy, run `tallymesh lake repair`.";
 const PUT_BACK: &str = "The file was put back from this node's cache, so nothing is lost. Check \
                         who may delete or change objects in the store, such as a lifecycle rule.";
 
@@ -57,15 +58,15 @@ impl ReadBudget {
     }
 }
 
-/// The files of each shard that were found in the store. Shards share their folders, so a listing
-/// goes through the whole store, and one has to serve all shards of an audit.
+/// The files of each shard that were found in the store, with the right size. Shards share their
+/// folders, so a listing goes through the whole store, and one has to serve all shards of an audit.
 #[derive(Default)]
 pub struct StoreListing(BTreeMap<ShardId, Vec<String>>);
 
 impl StoreListing {
     /// Takes the names of a shard, whose log has the files `stored`. If they are not here, the
     /// store is listed for all shards that this node leads.
-    async fn take(
+    pub(in crate::lake) async fn take(
         &mut self,
         store: &Store,
         router: &ShardRouter,
@@ -77,9 +78,10 @@ impl StoreListing {
             for other in led(router).into_iter().filter(|other| *other != shard) {
                 wanted.extend(stored_files(router, other).await.map(|files| (other, files)));
             }
-            let names: BTreeSet<&str> =
-                wanted.values().flatten().map(|kept| kept.file.name.as_str()).collect();
-            self.0 = store.list_where(&|_, name| names.contains(name), names.len()).await?;
+            let files = wanted.values().flatten().map(|kept| (&*kept.file.name, kept.file.bytes));
+            let sizes = BTreeMap::from_iter(files);
+            let is_there = |_, name: &str, bytes| sizes.get(name) == Some(&bytes);
+            self.0 = store.list_where(&is_there, sizes.len()).await?;
             for shard in wanted.into_keys() {
                 self.0.entry(shard).or_default();
             }
@@ -123,15 +125,19 @@ impl History {
 
     /// Like [`Store::put_back`], but only to the right store. With files from the cache, any other
     /// one would pass for it from then on.
-    async fn put_back(
+    pub(in crate::lake) async fn put_back(
         &self,
         store: &Store,
         router: &ShardRouter,
         file: &HistoryFile,
     ) -> Option<(Bytes, Result<(), String>)> {
+        self.suspects.add(file);
         let copy = store.kept(file).filter(|bytes| is_whole(file, bytes))?;
         let why = match self.sees_store(router).await {
-            Ok(true) => return store.put_back(file).await,
+            Ok(true) => {
+                let (copy, put) = store.put_back(file).await?;
+                return Some((copy, put.inspect(|()| self.forget_failures(&file.name))));
+            }
             Ok(false) => "this node does not use the store, and /health says why".to_owned(),
             Err(why) => why,
         };
@@ -146,7 +152,10 @@ impl History {
         router: &ShardRouter,
         file: &HistoryFile,
     ) -> Result<Option<Difference>, String> {
-        let Err(what) = store.check(file).await? else { return Ok(None) };
+        let Err(what) = store.check(file).await? else {
+            self.suspects.remove(&file.name);
+            return Ok(None);
+        };
         let (what, advice) = match self.put_back(store, router, file).await {
             Some((_, Ok(()))) => (what, PUT_BACK),
             Some((_, Err(why))) => {

@@ -136,7 +136,7 @@ impl Store {
 
     pub async fn list_where(
         &self,
-        is_wanted: &(dyn Fn(ShardId, &str) -> bool + Sync),
+        is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
         names_max: usize,
     ) -> Result<BTreeMap<ShardId, Vec<String>>, String> {
         self.0.list_where(is_wanted, names_max).await.map_err(|error| error.to_string())

@@ -143,7 +143,7 @@ impl History {
             // The directory may have files of shards that have moved to other nodes.
             Some(store) if is_me => {
                 self.users.absent(store, router).await?.is_none()
-                    || store.list_where(&|_, _| true, 1).await?.is_empty()
+                    || store.list_where(&|_, _, _| true, 1).await?.is_empty()
             }
             Some(store) => {
                 store.signed_by(member).await?.is_some()

@@ -249,7 +249,7 @@ impl History {
         if seen.is_empty() {
             return Ok(());
         }
-        let is_orphan = |shard: ShardId, name: &str| {
+        let is_orphan = |shard: ShardId, name: &str, _| {
             is_in_table(name) && seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
         };
         let found = store.list_where(&is_orphan, ORPHANS_MAX).await;

@@ -75,7 +75,7 @@ impl Store {
 
     pub async fn list_where(
         &self,
-        _: &(dyn Fn(ShardId, &str) -> bool + Sync),
+        _: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
         _: usize,
     ) -> Result<BTreeMap<ShardId, Vec<String>>, String> {
         match *self {}

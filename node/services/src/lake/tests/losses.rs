@@ -12,6 +12,7 @@ use tallymesh_storage::shard::ShardState;
 
 use super::{Node, PATIENCE, file, until};
 use crate::lake::led;
+use crate::lake::repair::{GiveUp, RepairOutcome};
 use crate::replay::order::repeat;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,14 +104,16 @@ async fn a_file_is_given_up_when_it_is_lost_and_not_when_the_store_is_away() {
     let before = node.look(ShardId(0), names).await;
     let (folder, away) = (store.path().join(router.cluster_id()), store.path().join("away"));
     let give_up = async |at: usize| {
-        history.give_up_lost(router, &by, &folder.join(&before[at]).to_string_lossy()).await
+        let path = folder.join(&before[at]).display().to_string().replace('=', "%3D");
+        let done = Box::pin(history.repair(router, &by, &path, GiveUp::RawEvents)).await;
+        done.map(|done| done.map(|done| done.outcome)).map_err(|problem| problem.code)
     };
-    give_up(1).await.expect_err("it is whole");
+    assert_eq!(give_up(1).await, Ok(Some(RepairOutcome::Intact)));
     std::fs::rename(&folder, &away).expect("moves");
-    give_up(0).await.expect_err("a volume is not mounted");
+    assert_eq!(give_up(0).await, Err(ErrorCode::ShardUnavailable), "a volume is not mounted");
     std::fs::rename(&away, &folder).expect("moves back");
     std::fs::remove_file(folder.join(&before[0])).expect("deletes");
-    assert_eq!([give_up(0).await, give_up(0).await], [Ok(true), Ok(false)]);
+    assert_eq!([give_up(0).await, give_up(0).await], [Ok(Some(RepairOutcome::GivenUp)), Ok(None)]);
     assert_eq!(node.look(ShardId(0), names).await, before[1..]);
     let entry = router.agreed().state().audit.entries.back().cloned();
     assert!(entry.is_some_and(|entry| entry.text.contains("lost-files/0")));

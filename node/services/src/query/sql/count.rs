@@ -251,6 +251,9 @@ fn merge(
         answered.shards = answers.len() as u32;
         for (_, answer) in answers {
             let answer = answer?;
+            if complete_since.is_some() && answer.is_cut {
+                return Err(needs_files("some windows are gone whose events may still exist"));
+            }
             if let Some(why) = part.unless_empty {
                 if answer.with_cells_only().cells.iter().any(|cell| cell.values.count > 0) {
                     return Err(needs_files(why));

@@ -6,6 +6,7 @@ pub(super) mod weights;
 use std::collections::BTreeMap;
 
 use super::value_of_bin;
+use crate::weight::WEIGHT_ONE;
 use weights::by_ranks;
 
 /// Maximum number of bins that a sorted list may grow to.
@@ -175,6 +176,36 @@ impl Quantiles {
         self.zeros += other.zeros;
         self.count += other.count;
         other.weights().for_each(|(bin, weight)| self.add_weight(bin, weight));
+    }
+
+    /// Subtracts the counts of `part`. `None` if it has more plain values in some bin.
+    pub(crate) fn without(&self, part: &Self) -> Option<Self> {
+        if self.weights.is_some() || part.weights.is_some() {
+            return Some(self.without_by_weight(part));
+        }
+        let mut bins = BTreeMap::from_iter(self.bins());
+        for (bin, count) in part.bins() {
+            let held = bins.get_mut(&bin)?;
+            *held = held.checked_sub(count)?;
+        }
+        Some(Self::of_ascending(bins.into_iter().filter(|bin| bin.1 > 0).collect()))
+    }
+
+    /// A value of weight 1 is among the weights if its window had a weighted one, so the two sides
+    /// may have it in different places.
+    fn without_by_weight(&self, part: &Self) -> Self {
+        let [mut whole, mut part] = [self.clone(), part.clone()];
+        whole.weigh(WEIGHT_ONE);
+        part.weigh(WEIGHT_ONE);
+        let (theirs, mut rest) = (BTreeMap::from_iter(part.weights()), Self::default());
+        for (bin, weight) in whole.weights() {
+            // Files round very large weights.
+            let left = weight.saturating_sub(theirs.get(&bin).copied().unwrap_or(0));
+            if left > 0 {
+                rest.add_weight(bin, left);
+            }
+        }
+        rest
     }
 
     /// Adds an array to an array bin by bin, if one array can hold both.

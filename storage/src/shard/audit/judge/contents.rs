@@ -23,10 +23,8 @@ pub(crate) fn brought(
     for (&(metric, day_ms), content) in
         log.days.iter().filter(|((_, day_ms), _)| period.contains(day_ms))
     {
-        let is_past_own = |class: &&u32| {
-            Grain::ALL.into_iter().any(|grain| memory.is_past_own(**class, grain, day_ms))
-        };
-        if let Some(&class) = classes.get(metric as usize).filter(|class| !is_past_own(class)) {
+        let is_complete = |class: &&u32| !memory.is_incomplete(**class, day_ms);
+        if let Some(&class) = classes.get(metric as usize).filter(is_complete) {
             files.entry((class, day_ms)).or_default().join(content);
         }
     }

@@ -1,0 +1,158 @@
+//! Tells files that are lost from those that are only out of reach.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use tallymesh_actors::ShardRouter;
+use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
+use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_protocol::time::{Grain, rfc3339};
+use tallymesh_storage::shard::ShardState;
+use tallymesh_storage::windows::KeptFile;
+use utoipa::ToSchema;
+
+use super::{blocking, look, other_replicas, unavailable};
+use crate::lake::store::Store;
+use crate::lake::unreadable_files::own_file;
+use crate::lake::{History, StoreListing, led};
+
+/// Maximum number of lost files that are listed for one shard.
+const LISTED_FILES_MAX: usize = 1_000;
+/// Number of files that are checked at once.
+const CHECKS_AT_ONCE: usize = 4;
+
+/// The lost files of the shards that a node leads.
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct LostFiles {
+    /// The shards that were searched.
+    pub shards: Vec<u16>,
+    /// Up to about 1,000 files of each shard, the finest grain first.
+    pub data: Vec<MissingFile>,
+}
+
+/// A file that is missing or damaged.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct MissingFile {
+    /// Name of the file.
+    pub file: String,
+    /// Width of its windows. Null for raw events.
+    #[schema(required)]
+    pub grain: Option<Grain>,
+    /// Start of its event times. Null if it is not known.
+    #[schema(required, format = DateTime)]
+    pub from: Option<String>,
+    /// End of its event times, exclusive.
+    #[schema(required, format = DateTime)]
+    pub to: Option<String>,
+}
+
+/// The oldest damaged file of raw events in the directory of a shard.
+pub(super) async fn damaged_own_file(
+    router: &ShardRouter,
+    shard: ShardId,
+) -> Result<Option<String>, Problem> {
+    let pin = |state: &ShardState| state.pin_raw(&ShardEventsQuery::all(DEFAULT_TENANT));
+    let pinned = look(router, shard, pin).await?;
+    blocking(move || pinned.damaged().map(|name| own_file(shard, name))).await
+}
+
+impl History {
+    /// Searches the shards that this node leads. Files on its disk are all read. Of those in the
+    /// store, only the ones that are not listed there or have failed before are.
+    ///
+    /// # Errors
+    /// A shard or the store does not answer, or it is the wrong store.
+    pub async fn lost_files(&self, router: &ShardRouter) -> Result<LostFiles, Problem> {
+        let (mut found, mut listing) = (LostFiles::default(), StoreListing::default());
+        for shard in led(router) {
+            let all =
+                |state: &ShardState| state.kept_files().cloned().partition(|of| of.is_stored());
+            let (stored, mut doubtful): (Vec<_>, Vec<_>) = look(router, shard, all).await?;
+            if !stored.is_empty() {
+                let listed = listing.take(self.configured_store()?, router, shard, &stored).await;
+                let (listed, suspects) = (listed.map_err(unavailable)?, self.suspects.names());
+                doubtful.extend(stored.into_iter().filter(|kept| {
+                    !listed.contains(&kept.file.name) || suspects.contains(&kept.file.name)
+                }));
+            }
+            doubtful.sort_by_key(|kept| (kept.file.is_raw(), kept.file.grain, kept.file.from_ms));
+            let checks = Vec::from_iter(doubtful.iter().map(|kept| async move {
+                let file = &kept.file;
+                Ok::<_, Problem>(self.is_lost(router, shard, kept).await?.then(|| MissingFile {
+                    file: file.name.clone(),
+                    grain: (!file.is_raw()).then_some(file.grain),
+                    from: Some(rfc3339(file.from_ms)),
+                    to: Some(rfc3339(file.to_ms)),
+                }))
+            }));
+            let mut checks = stream::iter(checks).buffered(CHECKS_AT_ONCE);
+            let full = found.data.len() + LISTED_FILES_MAX;
+            while found.data.len() < full
+                && let Some(missing) = checks.try_next().await?
+            {
+                found.data.extend(missing);
+            }
+            let own = damaged_own_file(router, shard).await?;
+            found.data.extend(own.map(|file| MissingFile {
+                file,
+                grain: None,
+                from: None,
+                to: None,
+            }));
+            found.shards.push(shard.0);
+        }
+        Ok(found)
+    }
+
+    fn configured_store(&self) -> Result<&Store, Problem> {
+        let why = "the store is not configured on this node: set `lake.url` as on the others";
+        self.store.as_ref().ok_or_else(|| unavailable(why))
+    }
+
+    /// Whether a file is missing or damaged in the store, or else in all replicas.
+    ///
+    /// # Errors
+    /// That cannot be told now.
+    pub(super) async fn is_lost(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        kept: &KeptFile,
+    ) -> Result<bool, Problem> {
+        let intact = || {
+            self.suspects.remove(&kept.file.name);
+            Ok(false)
+        };
+        if kept.is_stored() {
+            let checked = self.configured_store()?.check(&kept.file).await;
+            let Err(why) = checked.map_err(unavailable)? else { return intact() };
+            // A directory that is not mounted lacks all files.
+            if !self.sees_store(router).await.map_err(unavailable)? {
+                return Err(unavailable(self.presence.failure().unwrap_or(why)));
+            }
+        } else {
+            let Err(why) = self.whole_content(router, kept).await else { return intact() };
+            let connected = router.cluster().map(|cluster| cluster.connected()).unwrap_or_default();
+            if !other_replicas(router, shard).is_subset(&connected) {
+                return Err(unavailable(format!("{why}, and a node that may have it is away")));
+            }
+            if kept.is_excused() && is_current(router, shard, kept).await? {
+                return Err(unavailable(why));
+            }
+        }
+        is_current(router, shard, kept).await
+    }
+}
+
+/// Whether a file was neither replaced nor uploaded meanwhile.
+async fn is_current(
+    router: &ShardRouter,
+    shard: ShardId,
+    kept: &KeptFile,
+) -> Result<bool, Problem> {
+    let (name, is_stored) = (kept.file.name.clone(), kept.is_stored());
+    look(router, shard, move |state| {
+        state.kept_files().any(|now| now.file.name == name && now.is_stored() == is_stored)
+    })
+    .await
+}

@@ -1,0 +1,175 @@
+//! `tallymesh lake repair` rebuilds lost files, or gives them up and has answers say so.
+
+use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
+use tempfile::TempDir;
+
+use super::*;
+use crate::http::read::sql;
+
+/// Moves everything that a node has to a new store.
+async fn move_to_store(node: &mut TestNode) -> TempDir {
+    let store = tempfile::tempdir().expect("a directory");
+    node.restart_with(|config| config.lake.url = store.path().display().to_string()).await;
+    empty_memory(node).await;
+    store
+}
+
+pub async fn empty_memory(node: &mut TestNode) {
+    move_out(node, &Grain::ALL).await;
+}
+
+/// Moves raw events to the store, and the windows of some grains.
+async fn move_out(node: &mut TestNode, grains: &[Grain]) {
+    node.restart_with(|config| (config.lake.hot, config.lake.raw) = (ByteSize(0), ByteSize(0)))
+        .await;
+    let is_done = |state: &ShardState| {
+        grains.iter().all(|grain| state.days(*grain).is_empty())
+            && state.kept_files().any(|kept| kept.file.is_raw())
+            && state.kept_files().all(|kept| kept.is_stored())
+    };
+    let local = node.node().app().router.local();
+    node.until("tallymesh_shard_raw_bytes", |bytes| {
+        bytes == 0.0 && local.glance(ShardId(0), is_done) == Some(true)
+    })
+    .await;
+}
+
+/// Deletes the files of a table from the store, and has the node keep new data in memory.
+pub async fn lose(node: &mut TestNode, table: &str) {
+    node.stop().await;
+    let all = files(Path::new(&node.config.lake.url)).into_iter();
+    let lost = all.filter(|path| path.to_string_lossy().contains(&format!("/{table}/")));
+    assert!(lost.map(|path| std::fs::remove_file(path).is_ok()).filter(|is| *is).count() > 0);
+    node.restart_with(|config| config.lake.hot = ByteSize::mib(64)).await;
+}
+
+pub async fn repair(node: &TestNode, options: &[&str]) -> (i32, String) {
+    run_command(&[&["lake", "repair"], options].concat(), &node.url("")).await
+}
+
+const FIRST_DAY: &str = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_hours_and_damaged_days_are_rebuilt() {
+    let mut node = TestNode::start_with(roomy).await;
+    send(&node, 0, 3_000).await;
+    let store = move_to_store(&mut node).await;
+    // Late events make files that share windows with the first ones.
+    send(&node, 14_400, 16_000).await;
+    empty_memory(&mut node).await;
+    let before = numbers(&node).await;
+    flip(store.path(), "rollups_1d");
+    lose(&mut node, "rollups_1h").await;
+    assert_eq!(node.get(FIRST_DAY).await.status, 503);
+    let warnings = async || node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings().await.contains("tallymesh lake repair"), "{}", warnings().await);
+    assert_eq!(repair(&node, &["--dry-run"]).await.0, 1);
+    assert_eq!(node.get(FIRST_DAY).await.status, 503);
+
+    let (code, said) = repair(&node, &[]).await;
+    assert_eq!(code, 0, "{said}");
+    assert_eq!(numbers(&node).await, before);
+    assert_eq!(node.get(FIRST_DAY).await.body["receipt"]["complete"], true);
+    assert!(!warnings().await.contains("repair"), "{}", warnings().await);
+    node.restart_with(|_| {}).await;
+    let audit = node.audit(AUDITED).await;
+    assert_eq!(audit["result"], "agrees", "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn minutes_and_events_are_given_up_on_request_and_answers_say_so() {
+    let Some(mut node) = sql::node(roomy).await else { return };
+    send(&node, 0, 600).await;
+    let _store = move_to_store(&mut node).await;
+    let mut lost_tables = Vec::new();
+    for lost in ["rollups_1m", "events"] {
+        lose(&mut node, lost).await;
+        let (code, said) = repair(&node, &[]).await;
+        assert!(code == 1 && said.contains("--give-up"), "{said}");
+        assert!(repair(&node, &["--give-up"]).await.1.contains("--yes"));
+        let (code, said) = repair(&node, &["--give-up", "--yes"]).await;
+        assert_eq!(code, 0, "{said}");
+        node.restart_with(|_| {}).await;
+        lost_tables.push(lost);
+        for (table, query) in
+            [("rollups_1m", "step=1m"), ("rollups_1h", "step=1h"), ("events", "group_by=user_id")]
+        {
+            let sql = json!({"query": format!("select count(*) from {table}")});
+            let by_sql = node.post_json("/v1/sql", &sql).await;
+            for got in [node.get(&format!("{FIRST_DAY}&{query}")).await, by_sql] {
+                let (receipt, is_lost) = (&got.body["receipt"], lost_tables.contains(&table));
+                assert_eq!(receipt["complete"], !is_lost, "{table} without {lost}: {got:?}");
+                assert_eq!(receipt["lost"].is_object(), is_lost, "{table} without {lost}: {got:?}");
+            }
+        }
+        let audit = node.audit(AUDITED).await;
+        assert_eq!(audit["result"], "agrees", "{audit}");
+    }
+    let listed = node.get("/v1/events?from=2026-01-01&to=2026-01-02").await;
+    assert!(listed.body["receipt"]["lost"].is_object(), "{listed:?}");
+    let (_, losses) = run_command(&["cluster", "losses"], &node.url("")).await;
+    assert!(losses.contains("1m windows") && losses.contains("to 2026-01-01T10:00:00"), "{losses}");
+}
+
+/// The number of events that SQL finds, and whether it calls that complete.
+async fn count_events(node: &TestNode, filter: &str) -> (Value, Value) {
+    let sql = json!({"query": format!("select count(*) from events {filter}")});
+    let mut got = node.post_json("/v1/sql", &sql).await;
+    assert!(got.is_ok(), "{got:?}");
+    (got.body["rows"][0][0].take(), got.body["receipt"]["complete"].take())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sql_counts_raw_events_whose_windows_were_given_up() {
+    let Some(mut node) = sql::node(roomy).await else { return };
+    // SQL only counts by windows within the retention of raw events.
+    let day_ms = Grain::Day.floor(node.node().app().now_ms()) - 3 * DAY_MS;
+    let at = |n| json!({"event": "page_view", "timestamp": day_ms + n * MINUTE_MS});
+    assert!(node.post_json("/v1/events", &(0..600).map(at).collect()).await.is_ok());
+    node.save().await;
+    let store = tempfile::tempdir().expect("a directory");
+    node.config.lake.url = store.path().display().to_string();
+    move_out(&mut node, &[Grain::Minute, Grain::Hour]).await;
+    for table in ["rollups_1m", "rollups_1h"] {
+        lose(&mut node, table).await;
+    }
+    assert_eq!(repair(&node, &["--give-up", "--yes"]).await.0, 0);
+    let [from, to] = [60, 180].map(|minutes| rfc3339(day_ms + minutes * MINUTE_MS));
+    let filter = format!("where time >= '{from}' and time < '{to}'");
+    assert_eq!(count_events(&node, &filter).await, (json!(120), json!(true)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sql_knows_of_lost_events_that_were_dated_ahead() {
+    let Some(mut node) = sql::node(roomy).await else { return };
+    let dated_ms = node.node().app().now_ms() + 40 * MINUTE_MS;
+    small_files::add_file(&mut node, 1, dated_ms).await;
+    let store = tempfile::tempdir().expect("a directory");
+    let url = store.path().display().to_string();
+    node.restart_with(|config| config.lake.url = url).await;
+    until_files(&node, &[1]).await;
+    lose(&mut node, "events").await;
+    // A store without any of its files would pass for the wrong one.
+    let cluster = node.node().app().router.cluster_id().to_owned();
+    std::fs::write(store.path().join(cluster).join("_accepted"), "").expect("writes");
+    let (code, said) = repair(&node, &["--give-up", "--yes"]).await;
+    assert_eq!(code, 0, "{said}");
+    for (from_ms, is_complete) in [(dated_ms, false), (dated_ms + MINUTE_MS, true)] {
+        let filter = format!("where time >= '{}'", rfc3339(from_ms));
+        assert_eq!(count_events(&node, &filter).await, (json!(0), json!(is_complete)), "{filter}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_was_cut_short_is_found_without_an_audit() {
+    let mut node = TestNode::start_with(roomy).await;
+    send(&node, 0, 60).await;
+    let store = move_to_store(&mut node).await;
+    node.stop().await;
+    let mut all = files(store.path()).into_iter();
+    let hours = all.find(|path| path.to_string_lossy().contains("rollups_1h")).expect("a file");
+    std::fs::write(hours, "").expect("writes");
+    node.restart_with(|_| {}).await;
+    let lost = node.get("/v1/lake/lost").await;
+    assert_eq!(lost.body["data"][0]["grain"], "1h", "{lost:?}");
+}
