@@ -275,7 +275,9 @@ impl Cluster {
                 let rows = local.stored_rows_for_others(self, ShardId(shard), *asked, deadline);
                 Ok(rows.await.into())
             }
-            Ask::HistoryFile { name } => local.file_here(&name).ok_or_else(|| failed(NO_SUCH_FILE)),
+            Ask::HistoryFile { name } => {
+                local.file_here(&name).map_err(failed)?.ok_or_else(|| failed(NO_SUCH_FILE))
+            }
             Ask::Tables { asked } => services.tables(asked).await.map_err(failed),
             Ask::Profiles { shard, tenant, people } => {
                 let mut answer = ChangesBuilder::new(tenant.as_str(), 0);

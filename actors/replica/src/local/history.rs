@@ -430,10 +430,19 @@ impl LocalShards {
             .min()
     }
 
-    /// Reads a file of a shard on this node, for another node. The content is not verified.
-    pub fn file_here(&self, name: &str) -> Option<Bytes> {
-        let kept = self.running().iter().find_map(|shard| file_of(shard, name))?;
-        self.inner.history.get().map_or_else(|| kept.content(), |reader| reader.content_here(&kept))
+    /// Reads a file of a shard on this node, for another node. The content is not verified. `None`
+    /// if this node has no copy.
+    ///
+    /// # Errors
+    /// This node cannot tell whether it has one.
+    pub fn file_here(&self, name: &str) -> Result<Option<Bytes>, &'static str> {
+        let kept = self.running().iter().find_map(|shard| file_of(shard, name));
+        let (kept, reader) =
+            kept.zip(self.inner.history.get()).ok_or("no running replica here knows that file")?;
+        match reader.content_here(&kept) {
+            None if kept.is_excused() => Err("that file cannot be read now"),
+            content => Ok(content),
+        }
     }
 
     /// Returns the local shard that has a file with this name.

@@ -232,8 +232,14 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
         }
     }
     let series = seen.into_iter().map(|(group, seen)| Series { group, seen }).collect();
-    let reads = reads.iter().map(|(metric, look)| (metric.as_str(), 0, *look));
-    let batch = minutes.batch(series, incomplete(run, &before, reads));
+    let of_metrics = reads.iter().map(|(metric, look)| (metric.as_str(), 0, *look));
+    let mut incomplete = incomplete(run, &before, of_metrics);
+    // Other rules fail if they read windows that were given up. An expression only warns.
+    for (_, times) in run.service().agreed().losses().windows_of(&run.caller().tenant).iter() {
+        let ends = reads.iter().map(|(_, look)| look.ends_that_read(&times));
+        incomplete.extend(ends.map(|ends| IncompleteLook { metric: None, look: 0, ends }));
+    }
+    let batch = minutes.batch(series, incomplete);
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
     Ok(Found { batch, unknown, warning: None, expired: None })

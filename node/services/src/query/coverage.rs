@@ -18,6 +18,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::gap::lost_in;
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::prepared::{Counted, PreparedQuery};
 use tallymesh_protocol::query::request::{
@@ -233,7 +234,7 @@ impl Run {
         self.has_all(counted, retention, now_ms).await
     }
 
-    /// The number of events in the windows of a plan. `None` if some of them are gone.
+    /// The number of events in the windows of a plan. `None` if some of them were given up.
     async fn total(
         &self,
         metric: MetricSelector,
@@ -253,11 +254,14 @@ impl Run {
         };
         let gathered =
             self.service().shared.router.query(Arc::new(query), self.left(), Partial::Allow).await;
-        let of_shard = |answer: PartialAnswer| -> Option<u64> {
-            (!answer.is_cut)
-                .then(|| answer.with_cells_only().cells.iter().map(|cell| cell.values.count).sum())
+        let agreed = self.service().agreed();
+        if lost_in(plan, agreed.losses().windows_of(&self.caller().tenant)).next().is_some() {
+            return None;
+        }
+        let of_shard = |answer: PartialAnswer| -> u64 {
+            answer.with_cells_only().cells.iter().map(|cell| cell.values.count).sum()
         };
-        gathered.answers.into_iter().map(|(_, answer)| answer.ok().and_then(of_shard)).sum()
+        gathered.answers.into_iter().map(|(_, answer)| answer.ok().map(of_shard)).sum()
     }
 }
 

@@ -176,7 +176,7 @@ impl Survey<'_> {
         Ok(plan.slices.iter().filter(lacks).map(|slice| slice.from_ms..slice.to_ms).collect())
     }
 
-    /// The events in each step of a query. `None` where some are in an archived file.
+    /// The events in each step of a query. `None` where a file is archived, or was given up.
     async fn count(&self, query: ShardQuery) -> Result<Vec<Option<u64>>, Problem> {
         let query = Arc::new(ShardQuery { allows_gaps: true, ..query });
         let (mut events, mut gaps) = (vec![0; query.plan.slices.len()], Vec::new());
@@ -187,8 +187,11 @@ impl Survey<'_> {
             answer.cells.iter().for_each(|cell| events[cell.bucket as usize] += cell.values.count);
             gaps.extend(answer.gaps);
         }
+        let agreed = self.router.agreed();
+        let lost = agreed.losses().windows_of(self.tenant);
         let is_whole = |step: &Slice| {
             gaps.iter().all(|gap| gap.to_ms <= step.from_ms || step.to_ms <= gap.from_ms)
+                && !lost.touch(step.grain, step.from_ms..step.to_ms)
         };
         Ok(query
             .plan

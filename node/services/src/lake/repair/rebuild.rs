@@ -1,7 +1,7 @@
 //! Replaces lost files of windows by what the next finer grain has of them. The log has their number
 //! of events, which proves whether that is everything.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
@@ -120,8 +120,9 @@ impl History {
             let remains = look(router, shard, move |state| state.remains(&files, start_ms)).await?;
             let Some(mut remains) = remains else { continue };
             let mut open: HashMap<String, Arc<dyn OpenHistory>> = HashMap::new();
-            let needed = remains.open_history(&|_| None);
-            for kept in needed {
+            let needed = remains.open_history(&|_| None).into_iter();
+            let needed = BTreeMap::from_iter(needed.map(|kept| (kept.file.name.clone(), kept)));
+            for kept in needed.into_values() {
                 match self.read(router, &kept).await {
                     Ok(file) => drop(open.insert(kept.file.name.clone(), file)),
                     Err(_) if self.is_lost(router, shard, &kept).await? => {

@@ -17,6 +17,7 @@ use tallymesh_protocol::limits::{FILTER_VALUES_MAX, GROUP_BY_MAX};
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::answer::{Cell, PartialAnswer};
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
+use tallymesh_protocol::query::gap::lost_in;
 use tallymesh_protocol::query::merge::Merger;
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::request::{
@@ -251,9 +252,6 @@ fn merge(
         answered.shards = answers.len() as u32;
         for (_, answer) in answers {
             let answer = answer?;
-            if complete_since.is_some() && answer.is_cut {
-                return Err(needs_files("some windows are gone whose events may still exist"));
-            }
             if let Some(why) = part.unless_empty {
                 if answer.with_cells_only().cells.iter().any(|cell| cell.values.count > 0) {
                     return Err(needs_files(why));
@@ -368,6 +366,10 @@ impl Sql {
             || asked.is_none_or(|asked| asked.reaches_expired)
         {
             return Err(needs_files("some windows have expired whose events still exist"));
+        }
+        if lost_in(&plan, self.router.agreed().losses().windows_of(&lease.tenant)).next().is_some()
+        {
+            return Err(needs_files("some windows were given up whose events may still exist"));
         }
         Ok(plan)
     }
