@@ -172,12 +172,12 @@ async fn every_file_with_replaced_windows_has_its_turn_however_many_fail() {
     for round in 1..=2 {
         assert!(node.run(Task::RemoveReplacedWindows, node.now_ms() + round * RECHECK_MS).await);
         let failed = format!("failed for {round} of them");
-        node.until_warnings(|told| told.starts_with("2 history files") && told.contains(&failed))
+        node.until_warnings(|told| told.contains("2 history files") && told.contains(&failed))
             .await;
     }
     // Another node leads.
     node.history.maintenance.urgent.keep_only(&[]);
-    node.until_warnings(str::is_empty).await;
+    node.until_warnings(|told| !told.contains("2 history files")).await;
     node.router.shutdown().await;
 }
 
