@@ -51,12 +51,16 @@ type Outcome = Result<(), ParquetError>;
 pub(crate) struct Style {
     content: Content,
     has_statistics: bool,
+    /// Whether each of [`Group::sections`] has other frequent values.
+    has_sections: bool,
 }
 
 impl Style {
-    pub const USUAL: Self = Self { content: Content::Any, has_statistics: true };
-    pub const IDS: Self = Self { content: Content::Ids, has_statistics: true };
-    pub const HASHES: Self = Self { content: Content::Hashes, has_statistics: false };
+    pub const USUAL: Self =
+        Self { content: Content::Any, has_statistics: true, has_sections: false };
+    pub const IDS: Self = Self { content: Content::Ids, ..Self::USUAL };
+    pub const HASHES: Self = Self { content: Content::Hashes, ..Self::USUAL }.unordered();
+    pub const DIMENSION: Self = Self { has_sections: true, ..Self::USUAL };
 
     /// Leaves out the minimum and maximum, for values without a meaningful order.
     pub const fn unordered(self) -> Self {
@@ -106,7 +110,7 @@ impl FileWriter {
     pub fn group(&mut self, write: impl FnOnce(&mut Group<'_>) -> Outcome) -> Outcome {
         let columns = Vec::from(self.out.schema_descr().columns()).into_iter();
         let out = self.out.next_row_group()?;
-        let mut group = Group { out, columns, packer: &mut self.packer };
+        let mut group = Group { out, columns, packer: &mut self.packer, sections: Vec::new() };
         write(&mut group)?;
         group.out.close().map(drop)
     }
@@ -173,6 +177,8 @@ pub(crate) struct Group<'a> {
     out: SerializedRowGroupWriter<'a, Vec<u8>>,
     columns: std::vec::IntoIter<ColumnDescPtr>,
     packer: &'a mut Packer,
+    /// The rows at which another metric begins, in order.
+    pub sections: Vec<usize>,
 }
 
 impl Group<'_> {
@@ -383,6 +389,14 @@ impl Group<'_> {
         self.chunk(column, levels, style)
     }
 
+    /// Ends a block about where each section does. The page has these rows from byte `begin` on.
+    fn end_sections(&mut self, rows: Range<usize>, begin: usize) {
+        let bytes = self.packer.page.len() - begin;
+        for row in self.sections.iter().filter(|row| rows.contains(row)) {
+            self.packer.end_block_at(begin + (row - rows.start) * bytes / rows.len());
+        }
+    }
+
     /// Writes the pages of the next column, and describes them for the footer.
     fn chunk(&mut self, column: Encoded<'_, '_>, levels: Levels<'_>, style: Style) -> Outcome {
         let invalid = |what: &str| ParquetError::General(what.to_owned());
@@ -413,15 +427,24 @@ impl Group<'_> {
         let first_page = out.bytes_written();
         let (mut cut, mut rows, mut pages) = (Cut::default(), 0, Vec::new());
         let mut offsets = OffsetIndexBuilder::new();
-        let limits = self.packer.page_limits(style.content);
+        let mut limits = self.packer.page_limits(style.content);
+        // There is nothing to skip in a column that has one value at most.
+        if column.entries.is_some_and(|entries| entries <= 1) {
+            limits.0 = usize::MAX;
+        }
         while let Some(next) = cut.next(&column, levels, top, limits) {
             cut = next;
             for (levels, top) in [(levels.repeats, top_repeat), (levels.defined, top)] {
                 if top > 0 {
                     put_levels(&mut self.packer.page, &levels[cut.levels.clone()], top);
+                    self.packer.end_block_at(self.packer.page.len());
                 }
             }
+            let begin = self.packer.page.len();
             (column.encode)(cut.values.clone(), &mut self.packer.page);
+            if style.has_sections {
+                self.end_sections(rows..rows + cut.rows, begin);
+            }
             let written = self.packer.write(&mut out, content, |buf| Page::DataPage {
                 buf,
                 num_values: cut.levels.len() as u32,

@@ -119,6 +119,13 @@ pub(super) fn put_deltas<T: Copy + Into<i64>>(out: &mut Vec<u8>, values: &[T], u
             *delta = value.wrapping_sub(before) << spare_bits >> spare_bits;
             (before, least) = (value, least.min(*delta));
         }
+        // With the same base in all blocks, equal differences are equal bytes for the compressor.
+        if unit_bits == u8::BITS
+            && least < 0
+            && deltas.iter().all(|delta| i8::try_from(*delta).is_ok())
+        {
+            least = i8::MIN.into();
+        }
         deltas[..block.len()].iter_mut().for_each(|delta| *delta = delta.wrapping_sub(least));
         put_zigzag(out, least);
         // Parts after the last value have the width 0, and take no space.

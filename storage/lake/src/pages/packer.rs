@@ -7,7 +7,8 @@ use parquet::column::page::{CompressedPage, Page, PageWriteSpec, PageWriter};
 use parquet::errors::ParquetError;
 use parquet::file::writer::{SerializedPageWriter, TrackedWrite};
 use zstd::bulk::Compressor;
-use zstd::zstd_safe::CParameter;
+use zstd::zstd_safe::zstd_sys::ZSTD_EndDirective::{ZSTD_e_end, ZSTD_e_flush};
+use zstd::zstd_safe::{CParameter, InBuffer, OutBuffer, compress_bound, get_error_name};
 
 use crate::Packing;
 
@@ -18,6 +19,8 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The same for [`Content::Hashes`], in bytes. Only repetitions within a page are found.
 const HASHES_PAGE_BYTES: usize = 512 << 10;
 const THOROUGH_HASHES_PAGE_BYTES: usize = 2 << 20;
+/// Minimum size of a block that gets statistics of its own, in bytes. They take about 40.
+const BLOCK_BYTES_MIN: usize = 512;
 
 /// What a page holds, which decides how hard the compressor looks for repetitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,6 +43,8 @@ pub(super) struct Packer {
     pub is_thorough: bool,
     pub chunk: Vec<u8>,
     pub page: Vec<u8>,
+    /// See [`Self::end_block_at`].
+    block_ends: Vec<usize>,
     compressor: Option<Compressor<'static>>,
 }
 
@@ -50,6 +55,7 @@ impl Packer {
             is_thorough: false,
             chunk: Vec::new(),
             page: Vec::new(),
+            block_ends: Vec::new(),
             compressor: (packing == Packing::Small).then(|| Compressor::new(1)).transpose()?,
         })
     }
@@ -63,6 +69,14 @@ impl Packer {
         }
     }
 
+    /// Notes that other bytes are frequent from this position of the page on. zstd has one table of
+    /// frequencies for each block, so a thorough packer begins a new one there.
+    pub fn end_block_at(&mut self, at: usize) {
+        if self.is_thorough && at >= self.block_ends.last().unwrap_or(&0) + BLOCK_BYTES_MIN {
+            self.block_ends.push(at);
+        }
+    }
+
     /// Compresses and writes the current page. `page` gives it its header.
     pub fn write(
         &mut self,
@@ -72,6 +86,7 @@ impl Packer {
     ) -> Result<PageWriteSpec, ParquetError> {
         let page = CompressedPage::new(page(self.pack(content)?.into()), self.page.len());
         self.page.clear();
+        self.block_ends.clear();
         SerializedPageWriter::new(out).write_page(page)
     }
 
@@ -79,8 +94,9 @@ impl Packer {
         let Some(compressor) = &mut self.compressor else { return Ok(self.page.clone()) };
         // 0 is the default of the level.
         let (level, match_bytes_min, hash_bits) = match content {
-            Content::Any if self.is_thorough => (7, 0, 0),
+            Content::Any if self.is_thorough => (9, 0, 0),
             Content::Any => (3, 0, 0),
+            Content::Codes if self.is_thorough => (1, 7, 8),
             Content::Codes => (1, 0, 10),
             Content::Ids => (1, 7, 8),
             Content::ListedIds => (1, 5, 8),
@@ -91,8 +107,32 @@ impl Packer {
         compressor.set_parameter(CParameter::CompressionLevel(level))?;
         compressor.set_parameter(CParameter::MinMatch(match_bytes_min))?;
         compressor.set_parameter(CParameter::HashLog(hash_bits))?;
-        compressor.compress(&self.page)
+        self.block_ends.pop_if(|at| *at >= self.page.len());
+        if self.block_ends.is_empty() {
+            return compressor.compress(&self.page);
+        }
+        in_blocks(compressor, &self.page, &self.block_ends)
     }
+}
+
+/// Compresses a page into one frame, with blocks that end at these positions.
+fn in_blocks(compressor: &mut Compressor<'_>, page: &[u8], ends: &[usize]) -> io::Result<Vec<u8>> {
+    let (context, failed) =
+        (compressor.context_mut(), |code| io::Error::other(get_error_name(code)));
+    context.set_pledged_src_size(Some(page.len() as u64)).map_err(failed)?;
+    let (mut packed, mut begin) = (Vec::new(), 0);
+    for (end, step) in ends.iter().map(|end| (*end, ZSTD_e_flush)).chain([(page.len(), ZSTD_e_end)])
+    {
+        let (mut block, mut left) = (InBuffer::around(&page[begin..end]), 1);
+        while left > 0 {
+            packed.reserve(compress_bound(end - begin));
+            let written = packed.len();
+            let mut out = OutBuffer::around_pos(&mut packed, written);
+            left = context.compress_stream2(&mut out, &mut block, step).map_err(failed)?;
+        }
+        begin = end;
+    }
+    Ok(packed)
 }
 
 #[cfg(test)]
@@ -113,5 +153,17 @@ mod tests {
         let quick = packer.pack(Content::Hashes).expect("packs").len();
         packer.is_thorough = true;
         assert!(packer.pack(Content::Hashes).expect("packs").len() < quick / 100 * 93);
+    }
+
+    #[test]
+    fn sections_with_different_bytes_get_their_own_blocks() {
+        let mut packer = Packer::new(Packing::Small).expect("begins");
+        packer.is_thorough = true;
+        packer.page = (0..16_000).map(|at| (at / 2_000 * 32 + random(at) % 32) as u8).collect();
+        let mixed = packer.pack(Content::Codes).expect("packs").len();
+        (0..=16_000).step_by(2_000).for_each(|at| packer.end_block_at(at));
+        let packed = packer.pack(Content::Codes).expect("packs");
+        assert!(packed.len() < mixed / 4 * 3, "{} against {mixed}", packed.len());
+        assert_eq!(zstd::bulk::decompress(&packed, 16_000).expect("unpacks"), packer.page);
     }
 }

@@ -23,6 +23,11 @@ pub const GROUP_ROWS: usize = 131_072;
 const GROUP_REGISTERS: usize = 1 << 21;
 /// Compression level for the keys of a file.
 const KEYS_LEVEL: i32 = 3;
+const THOROUGH_KEYS_LEVEL: i32 = 9;
+/// A shard is quiet if a file of its minutes has fewer windows than this, and yet spans this many
+/// milliseconds.
+const QUIET_WINDOWS_MAX: u64 = 1 << 16;
+const QUIET_SPAN_MS_MIN: i64 = DAY_MS / 2;
 /// Room that is reserved for a window in a file, in bytes.
 const WINDOW_BYTES_EXPECTED: usize = 64;
 
@@ -179,10 +184,17 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Merged days are what is kept for years, and a quiet shard has time to spare. Other files
+    /// are written while memory waits for them, or are soon replaced.
+    fn is_thorough(&self) -> bool {
+        let span_ms = self.last_ms.saturating_sub(self.from_ms);
+        let is_quiet = self.windows < QUIET_WINDOWS_MAX && span_ms >= QUIET_SPAN_MS_MIN;
+        (self.about.merges > 0 && span_ms >= DAY_MS)
+            || (self.about.grain == Grain::Minute && is_quiet)
+    }
+
     fn write_group(&mut self) -> Result<(), ParquetError> {
-        // Merged days are what is kept for years, and the same users come again in them. Other
-        // files are written while memory waits for them, or are soon replaced.
-        if self.about.merges > 0 && self.last_ms.saturating_sub(self.from_ms) >= DAY_MS {
+        if self.is_thorough() {
             self.out.pack_thoroughly();
         }
         self.out
@@ -193,12 +205,13 @@ impl<'a> Writer<'a> {
         if self.columns.rows() > 0 {
             self.write_group()?;
         }
+        let keys_level = if self.is_thorough() { THOROUGH_KEYS_LEVEL } else { KEYS_LEVEL };
         let Self { about, out, windows, events, from_ms, last_ms, .. } = self;
         let mut out = out.into_end();
         // The keys are stored between the last row group and the footer, where other readers ignore
         // them.
         let keys = about.keys.encode();
-        let packed = zstd::bulk::compress(&keys, KEYS_LEVEL)
+        let packed = zstd::bulk::compress(&keys, keys_level)
             .map_err(|error| ParquetError::General(format!("packing keys: {error}")))?;
         let place = format!("{}+{}/{}", out.bytes_written(), packed.len(), keys.len());
         out.write_all(&packed).map_err(|error| ParquetError::General(error.to_string()))?;

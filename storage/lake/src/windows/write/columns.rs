@@ -260,13 +260,15 @@ impl Columns {
     ) -> Result<(), ParquetError> {
         const REQUIRED: Levels<'_> = Levels::REQUIRED;
         self.pad();
+        group.sections =
+            (1..self.rows()).filter(|row| self.metric[*row] != self.metric[row - 1]).collect();
         group.coded(texts, &self.tenant, REQUIRED, Style::USUAL)?;
         group.coded(texts, &self.metric, REQUIRED, Style::USUAL)?;
         group.booleans(&self.defined, REQUIRED)?;
         // Columns that ascend within a metric, or are random, have differences and no dictionary.
         group.steps(&self.time, REQUIRED)?;
         for column in &self.usual {
-            group.coded(texts, &column.values, column.levels(), Style::USUAL)?;
+            group.coded(texts, &column.values, column.levels(), Style::DIMENSION)?;
         }
         self.write_dimensions(group, texts)?;
         group.numbers(&self.events, REQUIRED)?;
