@@ -171,6 +171,9 @@ async fn a_damaged_replica_gives_way_to_a_good_one_or_begins_empty() -> Result<(
     test.write_some(&[0, 1], 3).await?;
     // The damaged replicas are rebuilt, and their files are kept.
     obstacles.iter().filter(|path| path.exists()).try_for_each(std::fs::remove_dir)?;
+    // A new replica that has met its obstacle already is stopped until its node restarts.
+    fleet.nodes[0].kill().await?;
+    fleet.nodes[0].start().await?;
     fleet.nodes[2].wipe().await?;
     fleet.nodes[2].start().await?;
     may_lose(&test, 0, 1).await?;

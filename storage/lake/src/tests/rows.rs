@@ -156,20 +156,20 @@ fn a_scan_adds_exactly_the_selected_windows_of_a_file_of_many_pages() {
 }
 
 #[test]
-fn merged_days_are_packed_more_thoroughly() {
+fn merged_days_and_quiet_minutes_are_packed_more_thoroughly() {
     let leaving = golden_shard().state.leaving(0).expect("its hours are closed");
     let made = leaving.files().expect("every key is known");
     let random = |number: u64| text_hash(&number.to_le_bytes());
-    let row = |row: u64| {
+    let row = |grain: Grain, row: u64| {
         let mut values = Accumulator { count: 100, ..Accumulator::default() };
         (0..100).for_each(|nth| values.users.insert(random(random(100 * row + nth) % 120_000)));
-        Ok(WindowRow { key: 0, start_ms: T0 + row as i64 * MINUTE_MS, values })
+        Ok(WindowRow { key: 0, start_ms: T0 + row as i64 * grain.ms(), values })
     };
-    let [fresh, merged] = [0, 1].map(|merges| {
-        let (tenant, grain, keys) = ("default", Grain::Minute, &made.files[0].keys);
-        let packing = Packing::Small;
+    let files = [(Grain::Hour, 0), (Grain::Hour, 1), (Grain::Minute, 0)];
+    let [fresh, merged, quiet] = files.map(|(grain, merges)| {
+        let (tenant, keys, packing) = ("default", &made.files[0].keys, Packing::Small);
         let about = About { shard: SHARD, applied_index: 1, tenant, grain, keys, merges, packing };
-        write(&about, (0..1_600).map(row)).expect("writes").bytes.len()
+        write(&about, (0..1_600).map(|at| row(grain, at))).expect("writes").bytes.len()
     });
-    assert!(merged < fresh / 100 * 95, "{merged} against {fresh} bytes");
+    assert!(merged.max(quiet) < fresh / 100 * 95, "{merged} and {quiet} against {fresh} bytes");
 }
