@@ -78,6 +78,8 @@ pub struct Notes {
     pub warnings: Vec<String>,
     /// Notes on how the query was interpreted.
     pub infos: Vec<String>,
+    /// Whether some of the data that was needed is lost. A warning says which.
+    pub reads_lost: bool,
 }
 
 #[cfg(test)]

@@ -205,7 +205,7 @@ fn combine_figures(terms: &Terms, figures: &[MetricQuery], mut each: Vec<Groups>
 async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Result<Found, Problem> {
     let end_ms = |minute: usize| minutes.end_ms(minute);
     let before = run.service().agreed();
-    let Instants { series: found, warnings, reads } =
+    let Instants { series: found, warnings, reads, reads_lost } =
         promql_at(run, expression, (0..minutes.count).map(end_ms).collect()).await?;
     let bad = |detail: String| Problem::new(ErrorCode::BadParameter, detail).field("promql");
     if found.len() > ALERT_GROUPS_MAX {
@@ -235,7 +235,9 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     let of_metrics = reads.iter().map(|(metric, look)| (metric.as_str(), 0, *look));
     let mut incomplete = incomplete(run, &before, of_metrics);
     // Other rules fail if they read windows that were given up. An expression only warns.
-    for (_, times) in run.service().agreed().losses().windows_of(&run.caller().tenant).iter() {
+    let after = run.service().agreed();
+    for (_, times) in after.losses().windows_of(&run.caller().tenant).iter().filter(|_| reads_lost)
+    {
         let ends = reads.iter().map(|(_, look)| look.ends_that_read(&times));
         incomplete.extend(ends.map(|ends| IncompleteLook { metric: None, look: 0, ends }));
     }

@@ -241,7 +241,9 @@ async fn fetch(
     }
     match ask_of_leaf(run, &leaf, &fetch, &distinct, with_silent, now_ms).await {
         Ok((prepared, gathered, presence)) => {
-            if (gathered.is_cut() && run.lost(&prepared).is_none())
+            let reads_lost = run.lost(&prepared).is_some();
+            notes.reads_lost |= reads_lost;
+            if (gathered.is_cut() && !reads_lost)
                 || plan_windows(&distinct, retention_of(run, [&leaf]), now_ms)?.reaches_expired
             {
                 notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));

@@ -1,7 +1,9 @@
 //! Rules beyond a threshold on one metric: comparisons with the past, formulas, PromQL and funnels.
 
 use serde_json::{Value, json};
-use tallymesh_cluster::meta::losses::Loss;
+use tallymesh_cluster::meta::losses::{Loss, Losses};
+use tallymesh_protocol::history::HistoryFile;
+use tallymesh_protocol::time::Grain;
 
 use super::{MINUTE_MS, Receiver, node, save, send, until};
 use crate::http::harness::until_surveyed;
@@ -246,4 +248,31 @@ async fn events_that_were_lost_with_nodes_are_no_drop() {
     let loss = Loss { at_ms, shards: [(0, Some(since_ms))].into() };
     app.router.decide(loss.record(1, &Default::default())).await.expect("recorded");
     assert_eq!(incidents().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promql_only_waits_for_lost_windows_of_a_grain_that_it_reads() {
+    let node = node().await;
+    send(&node, "buy", 0..30, 1).await;
+    let app = node.node().app();
+    for (grain, state) in [(Grain::Day, "firing"), (Grain::Minute, "unknown")] {
+        let file = HistoryFile {
+            tenant: "default".to_owned(),
+            grain,
+            from_ms: grain.floor(app.now_ms() - 30 * MINUTE_MS),
+            to_ms: app.now_ms(),
+            name: String::new(),
+            bytes: 0,
+            sha256: String::new(),
+            windows: 0,
+            events: 0,
+            merges: 0,
+            arrived_ms: None,
+        };
+        let lose = Losses::adding_windows(app.router.agreed().state(), &[file], app.now_ms());
+        app.router.decide(lose.expect("a new loss")).await.expect("recorded");
+        let rule = json!({"query": {"promql": "sum(increase(buy[10m]))"}, "when": "< 100"});
+        save(&node, state, rule).await;
+        until(&node, state, state).await;
+    }
 }

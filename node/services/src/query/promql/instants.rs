@@ -22,6 +22,8 @@ pub struct Instants {
     pub warnings: Vec<String>,
     /// For each selector, its metric and the time range that one value depends on.
     pub reads: Vec<(String, Look)>,
+    /// Whether some of the windows that were needed are lost.
+    pub reads_lost: bool,
 }
 
 /// Evaluates an expression at several times, each as `query` would.
@@ -46,7 +48,7 @@ pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Inst
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("promql"));
         }
     };
-    Ok(Instants { series, warnings: notes.warnings, reads })
+    Ok(Instants { series, warnings: notes.warnings, reads, reads_lost: notes.reads_lost })
 }
 
 /// Finds the time ranges for the time 0, so that they are the same in every round.
