@@ -135,6 +135,11 @@ pub trait DiskFile: Send {
     fn cut_ahead(&mut self) -> io::Result<()>;
     /// Makes all appended bytes durable (`fdatasync`).
     fn sync(&mut self) -> io::Result<()>;
+    /// Whether the file is known to have been deleted, or replaced by another. Writes and syncs
+    /// then still succeed, but their bytes are gone when the process ends.
+    fn is_deleted(&self) -> bool {
+        false
+    }
     /// Tells the system that the synced bytes will not be read soon, so that it can use their pages
     /// for the next ones. This is only advice, and changes nothing in the file.
     fn release_synced(&mut self) {}

@@ -14,7 +14,10 @@ const HOLDER_BYTES_MAX: u64 = 32;
 /// a crash.
 #[derive(Debug)]
 pub struct DirLock {
+    /// Names the process. Older builds lock only this.
     _file: File,
+    /// The directory is locked too, because people delete lock files that they take for stale.
+    _dir: File,
 }
 
 impl DirLock {
@@ -36,11 +39,16 @@ impl DirLock {
             }
             Err(TryLockError::Error(e)) => return Err(StorageError::io("lock", &path, e)),
         }
+        let itself = File::open(dir).map_err(|e| StorageError::io("open", dir, e))?;
+        // Other errors mean that the file system cannot lock directories.
+        if let Err(TryLockError::WouldBlock) = itself.try_lock() {
+            return Err(StorageError::Invalid(held_by(&mut file, dir)));
+        }
         let written = file
             .set_len(0)
             .and_then(|()| file.write_all(std::process::id().to_string().as_bytes()));
         written.map_err(|e| StorageError::io("write", &path, e))?;
-        Ok(Self { _file: file })
+        Ok(Self { _file: file, _dir: itself })
     }
 }
 
@@ -67,6 +75,8 @@ mod tests {
         let refusal = DirLock::acquire(&data).unwrap_err().to_string();
         assert!(refusal.contains(&format!("process {}", std::process::id())), "{refusal}");
         assert!(refusal.contains(&data.display().to_string()), "{refusal}");
+        std::fs::remove_file(data.join(LOCK_NAME)).unwrap();
+        assert!(DirLock::acquire(&data).unwrap_err().to_string().contains("is in use"));
         drop(first);
         DirLock::acquire(&data).unwrap();
     }

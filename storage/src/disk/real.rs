@@ -58,11 +58,14 @@ struct RealFile {
     synced: u64,
     /// Offset up to which the file has left the page cache.
     released: u64,
+    /// Whether the file system counts the names of a file. Some always say that it has none.
+    counts_links: bool,
 }
 
 impl RealFile {
     fn new(file: File, len: u64) -> Self {
-        Self { file, direct: Direct::Unopened, end: len, len, synced: 0, released: 0 }
+        let counts_links = links(&file) > Some(0);
+        Self { file, direct: Direct::Unopened, end: len, len, synced: 0, released: 0, counts_links }
     }
 
     fn create(path: &Path) -> io::Result<Self> {
@@ -152,6 +155,20 @@ fn uncache(file: &File, len: u64) {
 
 #[cfg(not(target_os = "linux"))]
 fn uncache(_: &File, _: u64) {}
+
+/// The number of names that a file has. Asking for its times as well would make the kernel update
+/// them with every write that follows.
+#[cfg(target_os = "linux")]
+fn links(file: &File) -> Option<u64> {
+    use rustix::fs::{AtFlags, StatxFlags, statx};
+    let stat = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK);
+    stat.ok().map(|stat| stat.stx_nlink.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn links(file: &File) -> Option<u64> {
+    file.metadata().ok().as_ref().map(std::os::unix::fs::MetadataExt::nlink)
+}
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -328,6 +345,10 @@ impl DiskFile for RealFile {
         self.file.sync_data()?;
         self.synced = self.end;
         Ok(())
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.counts_links && links(&self.file) == Some(0)
     }
 
     fn release_synced(&mut self) {

@@ -398,6 +398,13 @@ impl WalWriter {
         let mut synced = self.open.file.sync();
         fail_point!(FailedSyncTriedAgain => synced = synced.or_else(|_| self.open.file.sync()));
         synced.map_err(|e| StorageError::io("sync", segment::path(&self.dir, self.number), e))?;
+        if self.open.file.is_deleted() {
+            return Err(StorageError::Invalid(format!(
+                "{} was deleted or replaced while this node was writing to it; see \
+                 ops/damaged-files.md before you stop the node",
+                segment::path(&self.dir, self.number).display()
+            )));
+        }
         self.shared.record_sync(self.clock.monotonic().saturating_sub(before));
         self.synced = self.end;
         Ok(())

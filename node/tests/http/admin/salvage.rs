@@ -1,5 +1,6 @@
 //! Damaged files on a single node, and `tallymesh salvage`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
@@ -95,4 +96,26 @@ async fn damaged_raw_events_and_a_damaged_snapshot_are_only_given_up_on_request(
     assert!(salvage(&node, &["--yes", "--give-up"]).0);
     node.restart_with(|_| {}).await;
     assert_eq!(node.post_ndjson(lines(0..70)).await.counts(), (200, 70, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_log_acknowledges_nothing_and_can_be_put_back() {
+    let mut node = saved_node().await;
+    assert!(node.post_ndjson(lines(70..80)).await.is_ok());
+    let log = node.dir().join("data/log").canonicalize().expect("exists");
+    let is_segment =
+        |path: &PathBuf| path.starts_with(&log) && path.extension() == Some("wal".as_ref());
+    let mut open = std::fs::read_dir("/proc/self/fd").expect("lists").flatten().map(|fd| fd.path());
+    let found = open.find_map(|fd| Some((fd.read_link().ok().filter(is_segment)?, fd)));
+    let (segment, descriptor) = found.expect("the log is open");
+    std::fs::remove_file(&segment).expect("deletes");
+    let sent = node.post_ndjson(lines(80..90)).await;
+    assert!(sent.status >= 500, "{sent:?}");
+    until(&node, "/health", "was deleted or replaced").await;
+
+    std::fs::copy(descriptor, segment).expect("is still open");
+    node.restart_with(|_| {}).await;
+    assert!(node.post_ndjson(lines(80..90)).await.is_ok());
+    let counted = node.get("/v1/query?metric=*&range=1h&agg=events").await.body;
+    assert_eq!(counted["data"][0]["values"]["events"], 90, "{counted}");
 }

@@ -86,7 +86,12 @@ fn run(mut writer: WalWriter) {
                 writer.step();
             }
             Work::Idle => writer.mark(),
-            Work::Closed => return writer.close(),
+            Work::Closed => break,
         }
+    }
+    writer.close();
+    if writer.open.file.is_deleted() {
+        // This is the last copy of its entries. While it is open, an operator can put it back.
+        std::mem::forget(writer.open.file);
     }
 }
