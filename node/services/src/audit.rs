@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::Route;
 use tallymesh_cluster::services::audits::AuditOrder;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::audit::{AuditProgress, Layer, LayerAudit, NodeAudit, add_layer};
@@ -192,6 +193,9 @@ impl Auditor {
         self.router.audits().progress(progress);
         let led: Vec<ShardId> =
             copies.iter().filter(|(_, leads)| *leads).map(|(shard, _)| *shard).collect();
+        for why in copies.iter().filter_map(|(shard, leads)| self.why_partial(*shard, *leads)) {
+            add_layer(&mut found.layers, LayerAudit::unknown(Layer::Memory, why));
+        }
         let mut listing = StoreListing::default();
         for (shard, leads) in in_turn(copies, *first) {
             let copy = self.copy(shard, leads, order, &mut listing, should_stop.clone());
@@ -316,6 +320,18 @@ impl Auditor {
             found.differences.extend(stored.differences);
         }
         found
+    }
+
+    /// Says why agreement of a replica's layers does not vouch for its shard. Only a leader counts
+    /// the events, and compares the store and ClickHouse.
+    fn why_partial(&self, shard: ShardId, leads: bool) -> Option<String> {
+        let local = self.router.local();
+        if let Some(why) = local.why_stopped(shard).or_else(|| local.log_stats().poisoned) {
+            return Some(format!("shard {shard} stopped: {why}"));
+        }
+        let route = self.router.cluster().map(|cluster| cluster.route(shard));
+        let is_led = leads || matches!(route, Some(Route::There(_)));
+        (!is_led).then(|| format!("shard {shard} has no leader"))
     }
 
     /// Compares ClickHouse with the shards that this node leads.

@@ -105,3 +105,19 @@ async fn audits_begin_by_schedule() {
     let node = TestNode::start_with(|config| config.audit.every = Period::ms(1)).await;
     node.until("tallymesh_audit_agrees", |agrees| agrees == 1.0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_shard_makes_an_audit_incomplete() {
+    let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    node.post_ndjson(lines(0..70)).await;
+    // It stops when it cannot write the snapshot for a backup.
+    let [dir, away] = ["data/shards/0", "away"].map(|name| node.dir().join(name));
+    std::fs::rename(&dir, &away).expect("moves");
+    assert!(
+        node.post_json("/v1/backups", &json!({"url": node.dir().join("backup")})).await.is_ok()
+    );
+    in_time("it stops", async { while node.get("/health").await.is_ok() {} }).await;
+    std::fs::rename(&away, &dir).expect("moves back");
+    let (code, table) = command(&node.url("")).await;
+    assert!(code == 3 && table.contains("shard 0"), "{code} {table}");
+}
