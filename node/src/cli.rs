@@ -23,7 +23,7 @@ use tallymesh_cli::admin::{
 use tallymesh_cli::chaos;
 use tallymesh_cli::read::{events, funnel, journeys, queries, query, sql, tail};
 use tallymesh_cli::write::{dead_letters, profiles, seed};
-use tallymesh_cli::{bench, client};
+use tallymesh_cli::{bench, client, output};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -179,13 +179,9 @@ pub fn run(cli: Cli) -> ExitCode {
             #[cfg(feature = "chaos")]
             Command::Chaos(args) => chaos::run(args).await,
             Command::Completions { shell } => {
-                clap_complete::generate(
-                    shell,
-                    &mut Cli::command(),
-                    "tallymesh",
-                    &mut std::io::stdout(),
-                );
-                Ok(())
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Cli::command(), "tallymesh", &mut script);
+                output::print_text(&String::from_utf8_lossy(&script))
             }
         }
     });

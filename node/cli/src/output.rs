@@ -205,6 +205,14 @@ pub fn print_text(text: &str) -> Result<(), CliError> {
     }
 }
 
+/// Like [`print_text`], followed by a line break. `println!` would panic where this fails.
+///
+/// # Errors
+/// Stdout cannot be written to.
+pub fn print_line(line: impl std::fmt::Display) -> Result<(), CliError> {
+    print_text(&format!("{line}\n"))
+}
+
 /// Returns the command that runs this program: its name if the shell would find it, otherwise its
 /// path.
 pub fn program() -> String {

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_cli::client::{CliError, Client, ServerArgs};
 use tallymesh_cli::output::progress::{Progress, Unit};
-use tallymesh_cli::output::{Format, OutputArgs, Table, grouped, size};
+use tallymesh_cli::output::{Format, OutputArgs, Table, grouped, print_line, size};
 use tallymesh_protocol::time::rfc3339;
 
 use crate::backup::manifest::Manifest;
@@ -224,13 +224,13 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
     }
     let events = grouped(&backup["events"].to_string());
     if is_dry {
-        println!(
+        print_line(format!(
             "A backup would contain {events} events in {}. {} of that would have to be copied to \
              {}.",
             bytes("bytes"),
             bytes("new_bytes"),
             text("place")
-        );
+        ))?;
         return Ok(());
     }
     let took_s = backup["took_ms"].as_f64().unwrap_or_default() / 1e3;
@@ -238,7 +238,7 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
         0 => "is complete".to_owned(),
         files => format!("lacks {files} history files that the cluster has lost"),
     };
-    println!(
+    print_line(format!(
         "Backup {} {state}: {events} events in {}, of which {} were new. Node {} wrote it to {} in \
          {took_s:.1} s.",
         text("id"),
@@ -246,7 +246,7 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
         bytes("new_bytes"),
         text("node"),
         text("place")
-    );
+    ))?;
     if backup["encrypted"] != true {
         eprintln!(
             "It is not encrypted. Anybody who can read it has all events, the secrets of tenants \
@@ -254,7 +254,7 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
         );
     }
     if let Some(removed) = outcome["removed"].as_u64().filter(|removed| *removed > 0) {
-        println!("Deleted {removed} older backups.");
+        print_line(format!("Deleted {removed} older backups."))?;
     }
     if let Some(warning) = outcome["warning"].as_str() {
         eprintln!("{warning}");
@@ -302,7 +302,7 @@ async fn show(url: &str, seal: Option<Seal>, output: OutputArgs) -> Result<(), C
         }
     }
     if table.is_empty() && output.format == Format::Table {
-        println!("There are no backups in {}.", place.name());
+        print_line(format!("There are no backups in {}.", place.name()))?;
         return Ok(());
     }
     table.print(output.format)
@@ -339,13 +339,13 @@ async fn verify(
     }
     bar.finish();
     if damaged.is_empty() {
-        println!(
+        print_line(format!(
             "Backup {id} is intact: {} pieces, {}, and all checksums match.",
             grouped(&read.to_string()),
             size(bytes)
-        );
+        ))?;
         if let Some(gap) = manifest.gap() {
-            println!("{gap}");
+            print_line(gap)?;
         }
         return Ok(());
     }

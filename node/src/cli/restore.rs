@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tallymesh_cli::CliError;
 use tallymesh_cli::output::progress::{Progress, Unit};
-use tallymesh_cli::output::{grouped, size};
+use tallymesh_cli::output::{grouped, print_line, size};
 
 use super::backup::{KeyArgs, WhichArgs, open};
 use crate::backup::restore::{check, restore};
@@ -87,17 +87,13 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let (dir, events) = (&config.node.data_dir, grouped(&manifest.events().to_string()));
     let what =
         format!("{events} events in {} shards, {}", manifest.shards.len(), size(manifest.bytes()));
-    let tell_gap = || {
-        if let Some(gap) = manifest.gap() {
-            println!("{gap}");
-        }
-    };
+    let tell_gap = || manifest.gap().map_or(Ok(()), print_line);
     if args.dry_run {
-        println!(
+        print_line(format!(
             "Backup {} of cluster {} contains {what}. It fits into {dir}.",
             found.id, found.cluster
-        );
-        tell_gap();
+        ))?;
+        tell_gap()?;
         return Ok(());
     }
     let (far, mut bar) = (
@@ -119,19 +115,22 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     };
     let took = bar.finish();
     let restored = restored.map_err(CliError::Failed)?;
-    println!(
+    print_line(format!(
         "Restored backup {} into {dir} in {:.1} s: {what}. All shards were opened and checked: \
          they contain as many events as the backup.",
         found.id,
         took.as_secs_f64()
-    );
-    tell_gap();
-    println!("It is a new cluster, {}, and independent of the old one.", restored.cluster_id);
+    ))?;
+    tell_gap()?;
+    print_line(format!(
+        "It is a new cluster, {}, and independent of the old one.",
+        restored.cluster_id
+    ))?;
     if restored.is_silent {
-        println!(
+        print_line(
             "Alerts are silenced. Once the old cluster is gone, run: tallymesh alerts silence '*' \
-             --lift"
-        );
+             --lift",
+        )?;
     }
     if let Some(horizon) = restored.horizon {
         let advice = if horizon.is_enough {
@@ -141,15 +140,15 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
             "Resend only events that are not in the backup, or they count twice: it is too old, as \
              event ids are remembered for at most"
         };
-        println!(
+        print_line(format!(
             "{advice} {}. Afterwards, reset that with: tallymesh cluster settings dedup.horizon={}",
             Period::ms(horizon.after_ms / 1_000 * 1_000),
             Period::ms(horizon.before_ms)
-        );
+        ))?;
     }
-    println!(
+    print_line(
         "Now start the node as usual, with this data directory. Other nodes join it with empty \
-         ones."
-    );
+         ones.",
+    )?;
     Ok(())
 }

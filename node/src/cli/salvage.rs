@@ -7,7 +7,7 @@ use serde_json::json;
 use tallymesh_actors::Salvage;
 use tallymesh_cli::CliError;
 use tallymesh_cli::output::progress::{Progress, Unit};
-use tallymesh_cli::output::{Format, Table, prompt};
+use tallymesh_cli::output::{Format, Table, print_line, prompt};
 use tallymesh_node_services::node::machine::node_options;
 use tallymesh_protocol::hash::named_shards;
 use tallymesh_protocol::time::rfc3339;
@@ -71,10 +71,10 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
     bar.map(Progress::finish);
     let plan = plan.map_err(|e| CliError::Failed(e.to_string()))?;
     if !plan.is_needed() {
-        println!(
+        print_line(
             "There is nothing to salvage: the log is complete, and all shards load. For other \
-             files, see ops/damaged-files.md."
-        );
+             files, see ops/damaged-files.md.",
+        )?;
         return Ok(());
     }
     show(&plan)?;
@@ -100,11 +100,11 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
     let set_back = cut.map(|(number, shard)| (number, shard.as_of_ms.unwrap_or(now_ms))).collect();
     let repeated = order::repeat(&plan.state, &set_back, now_ms).map_err(CliError::Failed)?;
     let aside = plan.run(repeated).await.map_err(|e| CliError::Failed(e.to_string()))?;
-    println!(
+    print_line(format!(
         "Done: start the node. The old files are in {}, where no retention or deletion reaches \
          their events; remove them yourself.",
         aside.display()
-    );
+    ))?;
     Ok(())
 }
 
@@ -115,40 +115,44 @@ fn emptied(plan: &Salvage) -> Vec<u16> {
 }
 
 fn show(plan: &Salvage) -> Result<(), CliError> {
-    plan.damage().for_each(|damage| println!("{damage}"));
+    plan.damage().try_for_each(print_line)?;
     let mut table = Table::new(["shard", "events kept", "may lack what arrived after"]);
     for (number, shard) in plan.shards.iter().enumerate().filter(|(_, of)| !of.log.is_whole) {
         let since = shard.as_of_ms.map_or_else(|| "the beginning".to_owned(), rfc3339);
         table.row(vec![json!(number), json!(shard.events), json!(since)]);
     }
     if table.is_empty() && plan.is_interrupted {
-        println!(
+        print_line(
             "This finishes an earlier run, whose old files are in damaged/. Once the node runs, \
-             `tallymesh cluster losses` shows what was lost."
-        );
+             `tallymesh cluster losses` shows what was lost.",
+        )?;
     } else if table.is_empty() {
-        println!("No events are lost.");
+        print_line("No events are lost.")?;
     } else {
-        println!();
+        print_line("")?;
         table.print(Format::Table)?;
-        println!(
+        print_line(
             "\nAnswers about that time will say that they are incomplete, until you have sent the \
              events again and dismissed the loss (`tallymesh cluster losses`). Then repeat the \
-             requests of that time to delete events or profiles, or to forget people."
-        );
+             requests of that time to delete events or profiles, or to forget people.",
+        )?;
     }
     let emptied = emptied(plan);
     if !emptied.is_empty() {
         let shards = named_shards(&emptied);
-        println!("All history of {shards} is given up. A backup may lose less than that.");
+        print_line(format!(
+            "All history of {shards} is given up. A backup may lose less than that."
+        ))?;
     }
     if !plan.is_lossless() {
-        println!("If you export to ClickHouse, copy its tables first: the node overwrites them.");
+        print_line(
+            "If you export to ClickHouse, copy its tables first: the node overwrites them.",
+        )?;
     }
     if !plan.has_all_metadata() {
-        println!(
-            "Changes of keys, metrics and settings since metadata.json was written may be undone."
-        );
+        print_line(
+            "Changes of keys, metrics and settings since metadata.json was written may be undone.",
+        )?;
     }
     Ok(())
 }

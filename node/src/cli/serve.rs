@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use rustix::process::Signal;
 use tallymesh_cli::{CliError, interrupted};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::boot::{Machine, RunningNode, configured, logs};
 use crate::config::Sources;
@@ -101,11 +102,30 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     }
     let config = configured(&args.sources()).map_err(|e| CliError::Usage(e.to_string()))?;
     logs::start(&config.logs).map_err(CliError::Failed)?;
+    let deaf = |e| CliError::Failed(format!("cannot listen for signals: {e}"));
+    ignore_reload_signals().map_err(deaf)?;
     let node = RunningNode::start(config, Machine::this_one())
         .await
         .map_err(|e| CliError::Failed(e.to_string()))?;
-    interrupted().await.map_err(|e| CliError::Failed(format!("cannot listen for signals: {e}")))?;
+    interrupted().await.map_err(deaf)?;
     node.shutdown().await;
+    Ok(())
+}
+
+/// Service managers and logrotate send these to have a server reload. By default they would kill it.
+fn ignore_reload_signals() -> std::io::Result<()> {
+    // In a terminal, SIGHUP means that it was closed, and the node should not outlive it.
+    let hangup = std::fs::File::open("/dev/tty").is_err().then(SignalKind::hangup);
+    for kind in [SignalKind::user_defined1(), SignalKind::user_defined2()].into_iter().chain(hangup)
+    {
+        let mut signals = signal(kind)?;
+        tokio::spawn(async move {
+            while signals.recv().await.is_some() {
+                let signal = kind.as_raw_value();
+                tracing::info!(signal, "ignored a signal: only a restart reads the configuration");
+            }
+        });
+    }
     Ok(())
 }
 

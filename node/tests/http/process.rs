@@ -7,6 +7,7 @@ use std::process::{Child, ChildStderr, Command, Output, Stdio};
 
 use super::harness::{in_time, small_config};
 
+mod logs;
 mod seed;
 mod sql;
 mod user;
@@ -46,7 +47,6 @@ fn run(command: Command) -> (i32, String) {
 pub struct Running {
     child: Child,
     pub url: String,
-    /// Kept open: a node exits if it cannot write its log.
     log: BufReader<ChildStderr>,
 }
 
@@ -127,7 +127,10 @@ fn a_signal_ends_it_with_0_and_what_cannot_start_exits_with_1() {
         let (code, error) = run(serve_on(port, &dir.path().join("other")));
         assert!(code == 1 && error.contains("--http"), "{code} {error}");
         let id = rustix::process::Pid::from_child(&node.child);
-        rustix::process::kill_process(id, signal).expect("signalled");
+        // The first two are ignored.
+        for signal in [rustix::process::Signal::USR2, rustix::process::Signal::USR1, signal] {
+            rustix::process::kill_process(id, signal).expect("signalled");
+        }
         assert_eq!(node.child.wait().expect("ended").code(), Some(0));
     }
 }
@@ -235,5 +238,19 @@ fn a_cut_table_says_that_there_is_more_also_as_csv() {
         assert!(code == 0 && said.contains("--cursor"), "{format}: {code} {said}");
         let (code, said) = ask(&query);
         assert!(code == 0 && !said.contains("--cursor"), "{format}: {code} {said}");
+    }
+}
+
+#[test]
+fn output_that_nobody_reads_is_no_error_and_a_full_disk_is_one() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let node = Running::start(serve(dir.path()));
+    for args in [&["lake", "url", "--url", &node.url][..], &["completions", "bash"]] {
+        let (_, unread) = std::io::pipe().expect("a pipe");
+        let full = std::fs::File::options().write(true).open("/dev/full").expect("opens");
+        for (out, code) in [(Stdio::from(unread), 0), (full.into(), 1)] {
+            let ended = program().args(args).stdout(out).output().expect("runs");
+            assert_eq!(ended.status.code(), Some(code), "{ended:?}");
+        }
     }
 }

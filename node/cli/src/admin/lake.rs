@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::client::{CliError, Client, ServerArgs};
-use crate::output::{Format, OutputArgs, Table, print_json, size};
+use crate::output::{Format, OutputArgs, Table, print_json, print_line, size};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -109,7 +109,7 @@ async fn url(server: &ServerArgs) -> Result<(), CliError> {
     let config: Value = client.get_json("/iceberg/v1/config", &[]).await?;
     let (places, needs_key) = (&config["defaults"], who["needs_key"] == true);
     for line in lines(server.url.trim_end_matches('/'), places, needs_key) {
-        println!("{line}");
+        print_line(line)?;
     }
     let tenant = who["tenant"].as_str().unwrap_or_default();
     eprintln!(
