@@ -12,6 +12,7 @@
 //! into files differently. A duplicate is not stored again.
 
 mod ahead;
+mod file;
 mod file_format;
 mod find;
 mod held;
@@ -35,6 +36,7 @@ use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
+pub use file::{RawDamage, RawFiles};
 pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener, SearchProgress};
 pub use held::HeldRaw;
@@ -48,11 +50,11 @@ pub use tally::{Counted, Row, Tally, Verdict};
 
 use crate::checksum;
 use ahead::Ahead;
+use file::RawFile;
 pub use file_format::RawFileRef;
 use find::CodeCache;
 use own_retention::OwnRaw;
 use pool::BatchPool;
-use save::RawFile;
 use taken::TakenLists;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

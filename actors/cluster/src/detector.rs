@@ -365,7 +365,7 @@ async fn campaign(
         || cluster.is_transferring(shard)
         || cluster.clock_offset().is_far_off()
         || cluster.local().disk_hangs()
-        || cluster.has_diverged(shard, cluster.inner.me)
+        || cluster.is_unfit_to_lead(shard)
         || !cluster.has_lost_leader(shard).await
     {
         return;

@@ -251,6 +251,10 @@ impl Cluster {
             Ask::Snapshot { shard } => {
                 self.snapshot_for_others(ShardId(shard), left(deadline)).await
             }
+            Ask::RawDamage { shard } => {
+                let damage = self.raw_damage_here(ShardId(shard)).await;
+                messages::to_bytes(damage.ok_or_else(|| failed("there is no such replica here"))?)
+            }
             Ask::EventNames { tenant, shards } => {
                 messages::to_bytes(local.event_names(&tenant, &shards).await)
             }

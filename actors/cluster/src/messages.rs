@@ -93,6 +93,9 @@ pub enum Ask {
     Checksums,
     /// Asks for a snapshot of the shard, to repair another replica with. Answered by its manifest.
     Snapshot { shard: u16 },
+    /// Has a replica verify its files of raw events. Answered by
+    /// [`tallymesh_storage::raw::RawDamage`].
+    RawDamage { shard: u16 },
     /// Asks for the names of a tenant's events in these shards. Answered by strings.
     EventNames { tenant: Tenant, shards: Vec<u16> },
     /// Asks how metrics are used in these shards, for the catalogue. Answered by a

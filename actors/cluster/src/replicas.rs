@@ -1,8 +1,10 @@
 //! Replicas of shards on different nodes: [`files`] and `backup` transfer their data, `loans`
 //! keeps it meanwhile, [`compare`] finds differences, and [`repair`] replaces wrong replicas.
+//! `raw_damage` finds out who can read raw events that are damaged here.
 
 mod backup;
 pub mod compare;
 pub mod files;
 pub(crate) mod loans;
+mod raw_damage;
 pub mod repair;

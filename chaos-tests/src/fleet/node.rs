@@ -267,11 +267,15 @@ impl Node {
     /// # Errors
     /// Reading the directory failed.
     pub fn history_files(&self) -> Result<Vec<PathBuf>> {
+        self.shard_files("rollups-")
+    }
+
+    fn shard_files(&self, prefix: &str) -> Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for shard in std::fs::read_dir(self.data_dir.join("shards"))? {
             for file in std::fs::read_dir(shard?.path())? {
                 let file = file?;
-                if file.file_name().to_string_lossy().starts_with("rollups-") {
+                if file.file_name().to_string_lossy().starts_with(prefix) {
                     files.push(file.path());
                 }
             }
@@ -284,8 +288,19 @@ impl Node {
     /// # Errors
     /// The node is running, or a file cannot be read or written.
     pub async fn damage_history(&self) -> Result<usize> {
+        self.flip_bits(self.history_files()?).await
+    }
+
+    /// Like [`Self::damage_history`], for raw events that are not in Parquet yet.
+    ///
+    /// # Errors
+    /// As [`Self::damage_history`].
+    pub async fn damage_raw_events(&self) -> Result<usize> {
+        self.flip_bits(self.shard_files("events-")?).await
+    }
+
+    async fn flip_bits(&self, files: Vec<PathBuf>) -> Result<usize> {
         ensure!(self.life().await == Life::Down, "{} runs: its files are in use", self.name);
-        let files = self.history_files()?;
         for file in &files {
             let mut bytes = std::fs::read(file)?;
             let middle = bytes.len() / 2;

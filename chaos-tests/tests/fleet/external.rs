@@ -5,3 +5,4 @@ mod backups;
 mod clickhouse;
 mod lost_files;
 mod object_store;
+mod raw_damage;

@@ -13,11 +13,11 @@ use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRead};
 use tallymesh_protocol::replay::deleted::Numbers;
 
-use super::file_format::{Stretch, directory};
+use super::file::RawFile;
+use super::file_format::Stretch;
 use super::leaving::parts_of;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
-use super::save::RawFile;
 use super::tally::{Counted, Tally};
 use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
@@ -127,11 +127,7 @@ impl Source {
     ) -> Result<(), ScanStopped> {
         match self {
             Self::Part(part) => each(part),
-            Self::Stretch(file, stretch) => {
-                let bytes = file.content.as_ref().and_then(|content| stretch.of(content));
-                let mut parts = stretch.parts(bytes.ok_or(ScanStopped::History)?);
-                parts.try_for_each(|part| each(&part.ok_or(ScanStopped::History)?))
-            }
+            Self::Stretch(file, stretch) => file.parts(stretch)?.try_for_each(|part| each(&part?)),
             Self::File(_) => Ok(()),
         }
     }
@@ -234,8 +230,7 @@ impl PinnedRaw {
     /// Returns the name of a damaged file on this disk, if there is one. It reads all files, so
     /// call it only after a read has failed.
     pub fn damaged(&self) -> Option<&str> {
-        let reads = |file: &Arc<RawFile>| parts_of(file, &mut |_| Ok(())).is_ok();
-        self.files.iter().find(|file| !reads(file)).map(|file| file.entry.file.name.as_str())
+        self.files.iter().find(|file| file.is_damaged()).map(|file| file.entry.file.name.as_str())
     }
 
     /// Removes some history files from what is read, and returns them.
@@ -318,11 +313,7 @@ impl PinnedRaw {
             .map(|part| (part.to_ms, part.bytes(), Source::Part(part.clone())))
             .collect();
         for file in &self.files {
-            let stretches = file
-                .content
-                .as_ref()
-                .and_then(|content| directory(content))
-                .ok_or(FindStopped::Damaged)?;
+            let stretches = file.stretches().map_err(|_| FindStopped::Damaged)?;
             let source = |stretch: Stretch| {
                 (stretch.to_ms, stretch.bytes, Source::Stretch(file.clone(), stretch))
             };

@@ -10,10 +10,10 @@ use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::RawStore;
+use super::file::RawFile;
 use super::leaving::{Each, parts_within};
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
-use super::save::RawFile;
 use crate::checksum;
 use crate::windows::{Piece, ScanStopped};
 

@@ -11,10 +11,9 @@ use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 use tallymesh_protocol::weight::Weight;
 
-use super::file_format::directory;
+use super::file::RawFile;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
-use super::save::RawFile;
 use super::{RawEvent, RawStore};
 use crate::windows::ScanStopped;
 
@@ -64,15 +63,14 @@ pub(super) fn parts_within(
     is_wanted: &dyn Fn(&Range<u64>) -> bool,
     each: &mut dyn FnMut(&RawPart) -> Result<(), ScanStopped>,
 ) -> Result<(), ScanStopped> {
-    let content = file.content.as_ref().ok_or(ScanStopped::History)?;
-    let stretches = directory(content).ok_or(ScanStopped::History)?;
+    let stretches = file.stretches()?;
     for (at, stretch) in stretches.iter().enumerate() {
         let end = stretches.get(at + 1).map_or(file.entry.end, |next| next.first);
         if !is_wanted(&(stretch.first..end)) {
             continue;
         }
-        for part in stretch.parts(stretch.of(content).ok_or(ScanStopped::History)?) {
-            each(&part.ok_or(ScanStopped::History)?)?;
+        for part in file.parts(stretch)? {
+            each(&part?)?;
         }
     }
     Ok(())

@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::retention::OwnRetention;
 
-use super::file_format::{FileBuilder, RawFileRef, directory};
+use super::file::RawFile;
+use super::file_format::{FileBuilder, RawFileRef};
 use super::own_retention::{ExpiredEarlier, OwnRaw};
 use super::part::RawPart;
 use super::pool::Trim;
 use super::taken::{DeletedOnDay, TakenLists};
-use super::{Ahead, DeletedEvents, OVERDUE_MS, RawStore, checksum_of};
+use super::{Ahead, DeletedEvents, RawStore, checksum_of};
 use crate::disk::PARTS_MAPPED_BYTES_ABOVE;
 use crate::files::{FileRef, ImmutableFiles};
 use crate::{StorageError, checksum};
@@ -25,41 +26,6 @@ const FILE_BYTES_MIN: u64 = 8 << 20;
 /// Minimum number of small files for a merge with the new data. A file is included only if it is at
 /// most twice as large as all newer data together, so each byte is rewritten only a few times.
 const JOIN_FILES_MIN: usize = 4;
-
-pub struct RawFile {
-    pub entry: RawFileRef,
-    /// The mapped file, or `None` if it cannot be read. Queries for its events then fail, but
-    /// counting continues.
-    pub content: Option<Bytes>,
-}
-
-impl RawFile {
-    /// Whether the file has events that should have been deleted from disk by now.
-    pub fn is_overdue(&self, gone_ms: i64) -> bool {
-        self.entry.arrived_from_ms.saturating_add(OVERDUE_MS) < gone_ms
-    }
-
-    /// The content without events that arrived before `gone_ms`; `None` if the file is damaged.
-    fn cut(&self, gone_ms: i64) -> Option<FileBuilder> {
-        let (mut builder, content) = (FileBuilder::default(), self.content.as_ref()?);
-        for stretch in
-            directory(content)?.into_iter().filter(|stretch| stretch.arrived_ms >= gone_ms)
-        {
-            let bytes = stretch.of(content)?;
-            if stretch.arrived_from_ms >= gone_ms {
-                builder.push_stretch(&stretch, &bytes);
-                continue;
-            }
-            for part in stretch.parts(bytes) {
-                let part = part?;
-                if part.arrived_ms >= gone_ms {
-                    builder.push(&Arc::new(part));
-                }
-            }
-        }
-        Some(builder)
-    }
-}
 
 /// Reference to the raw events in the manifest of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,9 +159,7 @@ impl RawStore {
     /// Loads the state from a manifest. Files are mapped and only read when they are needed; one
     /// that cannot be mapped does not stop the shard from counting.
     pub fn load(manifest: &RawManifest, files: &dyn ImmutableFiles, log_time_ms: i64) -> Self {
-        let open = |entry: &RawFileRef| {
-            Arc::new(RawFile { entry: entry.clone(), content: map(&entry.file, files) })
-        };
+        let open = |entry: &RawFileRef| RawFile::new(entry.clone(), map(&entry.file, files));
         let RawManifest {
             next,
             first,
@@ -275,7 +239,7 @@ impl RawSave {
         let gone_ms = manifest.gone_ms.unwrap_or(i64::MIN);
         let mut kept = Vec::with_capacity(all.len());
         for file in all {
-            match file.is_overdue(gone_ms).then(|| file.cut(gone_ms)).flatten() {
+            match file.is_overdue(gone_ms).then(|| file.cut(gone_ms).ok()).flatten() {
                 Some(mut rest) => finish(&mut rest, files, &mut kept)?,
                 None => kept.push(file),
             }
@@ -287,18 +251,15 @@ impl RawSave {
             for file in kept.split_off(stays) {
                 // If one of the files is damaged, it stays as it is and the new events go into a
                 // file of their own.
-                let read = file.content.as_ref().and_then(|content| {
-                    let stretches = directory(content)?;
-                    stretches
-                        .into_iter()
-                        .map(|stretch| Some((stretch, stretch.of(content)?)))
-                        .collect::<Option<Vec<_>>>()
+                let read = file.stretches().and_then(|stretches| {
+                    let with_bytes = |stretch| Ok((stretch, file.bytes_of(&stretch)?));
+                    stretches.into_iter().map(with_bytes).collect::<Result<Vec<_>, _>>()
                 });
                 match read {
-                    Some(stretches) => stretches
+                    Ok(stretches) => stretches
                         .iter()
                         .for_each(|(stretch, bytes)| builder.push_stretch(stretch, bytes)),
-                    None => {
+                    Err(_) => {
                         finish(&mut builder, files, &mut kept)?;
                         kept.push(file);
                     }
@@ -356,6 +317,6 @@ fn finish(
         file,
     };
     let content = map(&entry.file, files);
-    kept.push(Arc::new(RawFile { entry, content }));
+    kept.push(RawFile::new(entry, content));
     Ok(())
 }

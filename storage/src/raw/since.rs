@@ -7,10 +7,9 @@ use std::sync::Arc;
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
 
-use super::file_format::directory;
+use super::file::RawFile;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;
-use super::save::RawFile;
 use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
 
@@ -117,14 +116,13 @@ impl RawSince {
     ) -> Result<u64, ScanStopped> {
         let mut bytes = 0;
         for file in &self.files {
-            let content = file.content.as_ref().ok_or(ScanStopped::History)?;
-            let stretches = directory(content).ok_or(ScanStopped::History)?;
+            let stretches = file.stretches()?;
             for stretch in stretches
                 .into_iter()
                 .filter(|stretch| stretch.first + u64::from(stretch.events) > self.from)
             {
-                for part in stretch.parts(stretch.of(content).ok_or(ScanStopped::History)?) {
-                    let part = part.ok_or(ScanStopped::History)?;
+                for part in file.parts(&stretch)? {
+                    let part = part?;
                     bytes += self.read_part(&part, each)?;
                     if bytes >= bytes_max {
                         return Ok(part.end());

@@ -4,15 +4,16 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
 use super::RawStore;
+use super::file::RawFile;
 use super::file_format::{FileBuilder, RawFileRef, directory};
 use super::part::RawPart;
-use super::save::{RawFile, joined};
+use super::save::joined;
 use crate::files::FileRef;
 
 impl RawStore {
     /// Makes a file unreadable, as if it could not be mapped.
     pub(crate) fn lose_content(&mut self, at: usize) {
-        self.files[at] = Arc::new(RawFile { entry: self.files[at].entry.clone(), content: None });
+        self.files[at] = RawFile::new(self.files[at].entry.clone(), None);
     }
 }
 
@@ -84,7 +85,7 @@ fn no_file_that_is_held_in_memory_is_left_between_large_ones() {
             from_ms: 0,
             to_ms: 0,
         };
-        Arc::new(RawFile { entry, content: None })
+        RawFile::new(entry, None)
     };
     let files = [5_000_000, 160_000, 80_000].map(file);
     assert_eq!([1_000, 5_000_000, 20_000_000].map(|new| joined(&files, new)), [0, 2, 2]);

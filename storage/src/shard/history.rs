@@ -16,7 +16,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain};
 use super::ShardState;
 use super::keys::names::DimensionNames;
 use super::keys::{KeyId, KeyList};
-use crate::raw::{LeavingRaw, PinnedRaw, RawSince};
+use crate::raw::{LeavingRaw, PinnedRaw, RawFiles, RawSince};
 use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
 
 /// Maximum number of used keys recorded during a search for unused ones. If more are used, the
@@ -256,6 +256,16 @@ impl ShardState {
         } else {
             self.leaving_raw(0).map(|first| Err(Box::new(first.of_oldest_file())))
         }
+    }
+
+    /// Pins the files of raw events that snapshots have written.
+    pub fn saved_raw(&self) -> RawFiles {
+        self.raw.files()
+    }
+
+    /// The number after the last event of those files for which a read has failed, if any has.
+    pub fn raw_failed_below(&self) -> Option<u64> {
+        self.raw.failed_below()
     }
 
     /// Arrival of the oldest raw event on this machine, UTC milliseconds. `with_stored` includes

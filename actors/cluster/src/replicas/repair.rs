@@ -2,7 +2,8 @@
 //! differs from the majority is replaced by a snapshot of a correct one. Until then it gives up
 //! leadership and does not campaign. Its log and its vote are kept.
 //!
-//! A replica that has stopped because of damaged files is rebuilt in the same way.
+//! A replica that has stopped because of damaged files is rebuilt in the same way, and so is one
+//! that cannot read its raw events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +41,8 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(6 * 3_600);
 /// Used in place of a log position when files on disk are damaged but the state is correct. Only a
 /// repair resolves such a difference; equal checksums do not.
 const DAMAGED: u64 = u64::MAX;
+/// Like [`DAMAGED`], if only raw events are. Those are verified whenever they are read.
+const RAW_DAMAGED: u64 = DAMAGED - 1;
 
 /// Repair attempts by shard: how many, and when the last one ended.
 #[derive(Default)]
@@ -79,7 +82,9 @@ pub async fn run_comparison(cluster: Cluster, mut context: Context) {
 /// Repairs wrong replicas one after the other. Fetching a snapshot may take long.
 pub async fn run_repair(cluster: Cluster, mut context: Context) {
     let (mut attempts, mut sources) = (Attempts::default(), Sources::default());
+    let mut searches = Attempts::default();
     while context.pause(COMPARE_INTERVAL).await {
+        context.wait(note_raw_damage(&cluster, &mut searches)).await;
         for (shard, difference) in cluster.unequal() {
             if !difference.right.is_empty() && difference.odd.contains(&cluster.inner.me) {
                 repair_replica(&cluster, shard, &difference, &mut attempts, &mut context).await;
@@ -92,6 +97,32 @@ pub async fn run_repair(cluster: Cluster, mut context: Context) {
                 rebuild_stopped(&cluster, shard, &mut attempts, &mut sources, &mut context).await;
             }
         }
+    }
+}
+
+/// Has replicas rebuilt that failed to read raw events, if another one can read all of its own.
+async fn note_raw_damage(cluster: &Cluster, searches: &mut Attempts) {
+    for (shard, replica) in cluster.replicas() {
+        let failed = replica.shared().try_read().map(|read| read.state.raw_failed_below());
+        if failed == Some(None) {
+            // The file may have expired, or another replica may have moved its events to Parquet.
+            cluster.forget_damage(shard, &[RAW_DAMAGED]);
+        }
+        let Some(below) = failed.flatten().filter(|_| searches.may_begin(shard, cluster.now()))
+        else {
+            continue;
+        };
+        let intact = cluster.intact_replicas(shard, below).await;
+        searches.ended(shard, cluster.now());
+        cluster.forget_damage(shard, &[RAW_DAMAGED]);
+        if intact.is_empty() {
+            tracing::error!(
+                %shard,
+                "raw events are damaged on this node, and no other replica that answers can read \
+                 all of its own: see `tallymesh lake repair`"
+            );
+        }
+        cluster.rebuild_from(shard, intact, RAW_DAMAGED);
     }
 }
 
@@ -193,11 +224,7 @@ async fn repair_replica(
     };
     match repaired {
         Ok(()) => {
-            cluster
-                .inner
-                .unequal
-                .write()
-                .retain(|of, difference| *of != shard || difference.index != DAMAGED);
+            cluster.forget_damage(shard, &[DAMAGED, RAW_DAMAGED]);
             tracing::info!(%shard, "rebuilt this node's replica of a shard");
         }
         Err(error) => {
@@ -218,16 +245,26 @@ impl Cluster {
     /// Records that this node has damaged files of a shard, so that its replica is rebuilt from
     /// another one.
     pub fn note_damage(&self, shard: ShardId) {
-        let Some(group) = self.replica(shard).map(|replica| replica.group()) else { return };
-        let (odd, mut right) = (BTreeSet::from([self.inner.me]), group.voters);
-        right.remove(&self.inner.me);
+        self.forget_damage(shard, &[RAW_DAMAGED]);
+        self.rebuild_from(shard, self.other_replicas(shard), DAMAGED);
+    }
+
+    fn forget_damage(&self, shard: ShardId, kinds: &[u64]) {
+        self.inner
+            .unequal
+            .write()
+            .retain(|of, known| *of != shard || !kinds.contains(&known.index));
+    }
+
+    fn rebuild_from(&self, shard: ShardId, right: BTreeSet<u64>, kind: u64) {
+        let odd = BTreeSet::from([self.inner.me]);
         let mut unequal = self.inner.unequal.write();
         if !right.is_empty() && !unequal.contains_key(&shard) {
             tracing::error!(
                 %shard,
                 "this node has damaged files of a shard: rebuilding its replica"
             );
-            unequal.insert(shard, Difference { index: DAMAGED, right, odd });
+            unequal.insert(shard, Difference { index: kind, right, odd });
         }
     }
 
@@ -238,6 +275,13 @@ impl Cluster {
             .read()
             .get(&shard)
             .is_some_and(|its| !its.right.is_empty() && its.odd.contains(&member))
+    }
+
+    /// Whether the local replica must not lead even if no other can. One that only lacks raw events
+    /// counts correctly, and counting matters more than history.
+    pub(crate) fn is_unfit_to_lead(&self, shard: ShardId) -> bool {
+        self.has_diverged(shard, self.inner.me)
+            && self.inner.unequal.read().get(&shard).is_some_and(|its| its.index != RAW_DAMAGED)
     }
 
     /// Returns the checksums of the local replicas. Busy replicas are left out until the next

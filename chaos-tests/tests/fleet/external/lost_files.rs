@@ -33,7 +33,7 @@ async fn by_step(fleet: &Fleet, node: usize, step: &str) -> Result<Value> {
 }
 
 /// Deletes the files of a table.
-fn lose(store: &Path, table: &str) -> Result<()> {
+pub fn lose(store: &Path, table: &str) -> Result<()> {
     let cluster = std::fs::read_dir(store)?.next().context("the store is empty")??;
     // A store without any of its files would pass for the wrong one.
     std::fs::write(cluster.path().join("_accepted"), "")?;

@@ -457,7 +457,7 @@ async fn give_up(
     app.router.prepare_change().await?;
     let (router, by) = (&app.router, caller.author());
     let refused = |why| bad("file", format!("the file was not given up: {why}"));
-    let go_on = unreadable_files::give_up(router, &by, &file).await.map_err(refused)?;
+    let go_on = unreadable_files::give_up(router, &by, &file).await?;
     if go_on == 0 {
         let done = repair_file(&app, &caller, &file, GiveUp::RawEvents).await?;
         match done.outcome {

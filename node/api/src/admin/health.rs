@@ -246,7 +246,7 @@ fn unequal(app: &App) -> Option<String> {
         if difference.right.is_empty() { unclear.push(shard.0) } else { healing.push(shard.0) }
     }
     let told = [
-        (healing, "replicas that differ from the majority; they are being rebuilt"),
+        (healing, "replicas that differ from the majority or are damaged; they are being rebuilt"),
         (unclear, "replicas that differ, and no majority agrees: some of them have wrong counts"),
     ];
     let told: Vec<String> = told

@@ -133,9 +133,15 @@ async fn give_up(args: GiveUpArgs) -> Result<(), CliError> {
     let done: Value = client
         .json(client.send(client.request(Method::POST, "/v1/events/give-up").json(&asked)).await?)
         .await?;
-    let who =
-        if done["go_on"] == 0 { "Its shard continues" } else { "Deletions and replays continue" };
-    eprintln!("{who} without {}. Counts are unchanged.", args.file);
+    let file = &args.file;
+    if done["go_on"] == 0 {
+        eprintln!("Its shard continues without {file}. Counts are unchanged.");
+    } else {
+        eprintln!(
+            "Deletions and replays continue without {file}, once every replica says that it has \
+             no copy. `tallymesh health` tells if they still wait. Counts are unchanged."
+        );
+    }
     Ok(())
 }
 

@@ -5,29 +5,26 @@ mod rebuild;
 mod search;
 mod suspects;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::TryFutureExt;
 use serde::Serialize;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::documents::DocumentChange;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_lake::is_whole;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
-use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::unreadable_files::{has_windows, own_file};
+use super::unreadable_files::{damaged_own_file, has_windows, other_replicas, own_file};
 use super::{History, SHARD_TIMEOUT, led};
 pub use search::LostFiles;
-use search::damaged_own_file;
 pub(super) use suspects::Suspects;
 
 /// The kind of the documents that [`record`] writes.
@@ -114,34 +111,6 @@ fn find(router: &ShardRouter, path: &str) -> Option<(ShardId, Found)> {
     })
 }
 
-/// The members that have a replica of a shard, other than this node.
-fn other_replicas(router: &ShardRouter, shard: ShardId) -> BTreeSet<u64> {
-    let Some(cluster) = router.cluster() else { return BTreeSet::new() };
-    let voters =
-        cluster.replica(shard).into_iter().flat_map(|replica| replica.group().voters.clone());
-    voters.filter(|member| *member != cluster.me()).collect()
-}
-
-/// Checks that every other replica says that it has no intact copy of a file. Giving it up would
-/// delete that too.
-async fn check_no_copy(
-    router: &ShardRouter,
-    shard: ShardId,
-    file: &HistoryFile,
-) -> Result<(), Problem> {
-    let Some(cluster) = router.cluster() else { return Ok(()) };
-    for member in other_replicas(router, shard) {
-        let copy = cluster.copy_at(member, &file.name).await.map_err(|why| {
-            unavailable(format!("another replica may have {}, but {why}", file.name))
-        })?;
-        if copy.is_some_and(|bytes| is_whole(file, &bytes)) {
-            let why = format!("another replica has {}: run `tallymesh lake repair`", file.name);
-            return Err(unavailable(why));
-        }
-    }
-    Ok(())
-}
-
 /// Tells the audit log who gives up a file, by way of a document that names a shard's latest one.
 async fn record(
     router: &ShardRouter,
@@ -184,6 +153,7 @@ impl History {
     ) -> Result<Option<Repaired>, Problem> {
         use RepairOutcome::{GivenUp, Intact, Lost, PutBack};
         const RAW: &str = "raw events cannot be rebuilt";
+        const IN_FLEET: &str = "this replica is rebuilt by itself if another one is intact";
         let _turn = self.repairing.lock().await;
         let Some((shard, found)) = find(router, path) else { return Ok(None) };
         if let Found::History(kept) = &found
@@ -198,12 +168,7 @@ impl History {
             Found::History(kept) if !self.is_lost(router, shard, &kept).await? => {
                 return Ok(Some(Intact.of(&kept.file.name, "")));
             }
-            Found::History(kept) if kept.file.is_raw() => {
-                if give_up != GiveUp::Nothing {
-                    check_no_copy(router, shard, &kept.file).await?;
-                }
-                kept.file.name.clone()
-            }
+            Found::History(kept) if kept.file.is_raw() => kept.file.name.clone(),
             Found::History(kept) if give_up == GiveUp::RawEvents => {
                 return Ok(Some(Lost.of(&kept.file.name, &has_windows(&kept.file.name))));
             }
@@ -220,12 +185,14 @@ impl History {
             }
         };
         if give_up == GiveUp::Nothing {
-            return Ok(Some(Lost.of(&name, RAW)));
+            let is_replicated =
+                name.starts_with(&own_file(shard, "")) && !other_replicas(router, shard).is_empty();
+            return Ok(Some(Lost.of(&name, if is_replicated { IN_FLEET } else { RAW })));
         }
-        record(router, by, shard, &name).await?;
         // While it is still open, it would pass for readable.
         self.open_events.forget(&name);
-        self.give_up(router, shard, &name).await.map_err(unavailable)?;
+        let record = record(router, by, shard, &name).map_err(|problem| problem.detail);
+        self.give_up_after(router, shard, &name, record).await.map_err(unavailable)?;
         self.forget_failures(&name);
         Ok(Some(GivenUp.of(&name, RAW)))
     }
@@ -248,20 +215,19 @@ impl History {
     }
 }
 
-/// Says why a file in the directory of a shard must not be given up, unless it is damaged and the
-/// only copy of its events.
+/// Says why a file in the directory of a shard must not be given up, unless it is the oldest
+/// damaged one.
 async fn check_own(
     router: &ShardRouter,
     shard: ShardId,
     name: &str,
 ) -> Result<Option<Repaired>, Problem> {
-    let why = match damaged_own_file(router, shard).await? {
-        None => return Ok(Some(RepairOutcome::Intact.of(name, ""))),
-        Some(first) if first != name => format!("begin with the oldest damaged file, {first}"),
-        Some(_) if other_replicas(router, shard).is_empty() => return Ok(None),
-        Some(_) => {
-            "other replicas have these events: `tallymesh audit` has this one rebuilt".to_owned()
+    Ok(match damaged_own_file(router, shard).await.map_err(unavailable)? {
+        None => Some(RepairOutcome::Intact.of(name, "")),
+        Some(first) if first == name => None,
+        Some(first) => {
+            let why = format!("begin with the oldest damaged file, {first}");
+            Some(RepairOutcome::Lost.of(name, &why))
         }
-    };
-    Ok(Some(RepairOutcome::Lost.of(name, &why)))
+    })
 }

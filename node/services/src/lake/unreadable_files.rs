@@ -2,12 +2,18 @@
 //! again, or until an operator declares it lost. The shard then forgets the file, but keeps the
 //! counts derived from its events.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::losses::Losses;
-use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::Move;
+use tallymesh_lake::is_whole;
+use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
+use tallymesh_protocol::history::{HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_LOST;
+use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_storage::shard::ShardState;
+use tallymesh_storage::windows::KeptFile;
 
 use super::{History, apply, look};
 
@@ -15,6 +21,21 @@ use super::{History, apply, look};
 /// shards may have files of the same name.
 pub fn own_file(shard: ShardId, name: &str) -> String {
     format!("shards/{shard}/{name}")
+}
+
+fn silent(shard: ShardId) -> String {
+    format!("shard {shard} does not answer")
+}
+
+/// The oldest damaged file of raw events in the directory of a shard, named as by [`own_file`].
+pub(super) async fn damaged_own_file(
+    router: &ShardRouter,
+    shard: ShardId,
+) -> Result<Option<String>, String> {
+    let pin = |state: &ShardState| state.pin_raw(&ShardEventsQuery::all(DEFAULT_TENANT));
+    let pinned = look(router, shard, pin).await.ok_or_else(|| silent(shard))?;
+    let find = move || pinned.damaged().map(|name| own_file(shard, name));
+    tokio::task::spawn_blocking(find).await.map_err(|panic| panic.to_string())
 }
 
 /// Explains why a file of windows is not given up like one of raw events.
@@ -28,7 +49,7 @@ pub fn has_windows(file: &str) -> String {
 /// Has receipts say that raw events were lost. This comes before the shard drops them.
 async fn record_loss(router: &ShardRouter, shard: ShardId, arrived_ms: i64) -> Result<(), String> {
     let dated = look(router, shard, move |state| state.raw_dated_before_ms(arrived_ms)).await;
-    let before_ms = dated.ok_or_else(|| format!("shard {shard} does not answer"))?;
+    let before_ms = dated.ok_or_else(|| silent(shard))?;
     let now_ms = router.clock().wall_ms();
     let adding = Losses::adding_events(router.agreed().state(), before_ms, now_ms);
     if let Some(command) = adding {
@@ -36,6 +57,66 @@ async fn record_loss(router: &ShardRouter, shard: ShardId, arrived_ms: i64) -> R
         router.has_heard(|state| Losses::adding_events(state, before_ms, now_ms).is_none()).await;
     }
     Ok(())
+}
+
+/// The members that have a replica of a shard, other than this node.
+pub(super) fn other_replicas(router: &ShardRouter, shard: ShardId) -> BTreeSet<u64> {
+    router.cluster().map(|cluster| cluster.other_replicas(shard)).unwrap_or_default()
+}
+
+/// Checks that every other replica says that it has no intact copy of a file. Giving it up would
+/// delete that too.
+pub(super) async fn check_no_copy(
+    router: &ShardRouter,
+    shard: ShardId,
+    file: &HistoryFile,
+) -> Result<(), String> {
+    let Some(cluster) = router.cluster() else { return Ok(()) };
+    for member in cluster.other_replicas(shard) {
+        let copy = cluster.copy_at(member, &file.name).await;
+        let copy =
+            copy.map_err(|why| format!("another replica may have {}, but {why}", file.name))?;
+        if copy.is_some_and(|bytes| is_whole(file, &bytes)) {
+            return Err(format!("another replica has {}: run `tallymesh lake repair`", file.name));
+        }
+    }
+    Ok(())
+}
+
+/// Like [`check_no_copy`], for the oldest file in a shard's directory, whose events end at `below`.
+/// Returns how far they are damaged in all replicas, whose files may end earlier.
+async fn damaged_everywhere_below(
+    router: &ShardRouter,
+    shard: ShardId,
+    below: u64,
+) -> Result<u64, String> {
+    let Some(cluster) = router.cluster() else { return Ok(below) };
+    let here = cluster.raw_damage_here(shard).await.and_then(|here| here.numbers.first().cloned());
+    let mut lost = here.ok_or_else(|| silent(shard))?.start..below;
+    for (member, damage) in cluster.raw_damage_elsewhere(shard).await {
+        let damage =
+            damage.map_err(|why| format!("another replica may have its events, but {why}"))?;
+        lost = damage.lacks_first(lost).ok_or_else(|| {
+            let state = cluster.state();
+            let node = state.members.get(&member).map_or("another node", |member| &member.name);
+            format!(
+                "{node} can read events of that file; unless this replica is rebuilt within \
+                 minutes, have {node} lead shard {shard} (`tallymesh cluster move`)"
+            )
+        })?;
+    }
+    Ok(lost.end)
+}
+
+async fn kept_file(
+    router: &ShardRouter,
+    shard: ShardId,
+    name: &str,
+) -> Result<Option<Arc<KeptFile>>, String> {
+    let name = name.to_owned();
+    let find =
+        move |state: &ShardState| state.kept_files().find(|kept| kept.file.name == name).cloned();
+    look(router, shard, find).await.ok_or_else(|| silent(shard))
 }
 
 impl History {
@@ -50,11 +131,7 @@ impl History {
         shard: ShardId,
         name: &str,
     ) -> Result<(), String> {
-        let of_name = name.to_owned();
-        let find = move |state: &ShardState| {
-            state.kept_files().find(|kept| kept.file.name == of_name).cloned()
-        };
-        let Some(kept) = look(router, shard, find).await.flatten() else { return Ok(()) };
+        let Ok(Some(kept)) = kept_file(router, shard, name).await else { return Ok(()) };
         if kept.file.is_raw() {
             self.read_events(router, &kept).await.map(drop).map_err(String::from)
         } else {
@@ -62,7 +139,7 @@ impl History {
         }
     }
 
-    /// Makes a shard that this node leads forget a file of raw events, if the file is unreadable.
+    /// Makes a shard that this node leads forget a file of raw events, if no replica can read it.
     ///
     /// # Errors
     /// The file was not removed. The message tells operators why.
@@ -72,14 +149,25 @@ impl History {
         shard: ShardId,
         name: &str,
     ) -> Result<(), String> {
+        self.give_up_after(router, shard, name, async { Ok(()) }).await
+    }
+
+    /// Like [`Self::give_up`]. `before` runs once it is certain that the file is lost.
+    pub(super) async fn give_up_after(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        name: &str,
+        before: impl Future<Output = Result<(), String>>,
+    ) -> Result<(), String> {
         let own = own_file(shard, "");
         let name = name.strip_prefix(own.as_str()).unwrap_or(name);
-        loop {
+        let cannot_yet = || format!("shard {shard} cannot drop it yet");
+        let mut entry = loop {
             let of_name = name.to_owned();
             let losing =
                 look(router, shard, move |state: &ShardState| state.losing_raw(&of_name)).await;
-            let Some(losing) = losing.ok_or_else(|| format!("shard {shard} does not answer"))?
-            else {
+            let Some(losing) = losing.ok_or_else(|| silent(shard))? else {
                 return Ok(());
             };
             if !router.agreed().state().all_read(FORMAT_LOST) {
@@ -87,35 +175,42 @@ impl History {
                             give it up: upgrade them first"
                     .to_owned());
             }
-            let has_moved = match losing {
-                Ok(entry) => {
-                    if matches!(entry.what, Move::LoseRaw { below: None, .. })
-                        && self.try_file(router, shard, name).await.is_ok()
-                    {
-                        return Ok(());
-                    }
-                    if let Move::LoseRaw { arrived_ms, .. } = entry.what {
-                        record_loss(router, shard, arrived_ms).await?;
-                    }
-                    let is_lost = apply(router, shard, &entry, &[]).await;
-                    if is_lost {
-                        self.forget_failed_move(shard);
-                        tracing::warn!(
-                            %shard,
-                            file = name,
-                            "gave up an unreadable file of raw events, as requested"
-                        );
-                    }
-                    is_lost
-                }
-                // Older events have to be moved to files of history first.
-                Err(older) => {
-                    self.write_raw_events(router, shard, *older, router.clock().wall_ms()).await
-                }
+            let older = match losing {
+                Ok(entry) => break entry,
+                Err(older) => *older,
             };
-            if !has_moved {
-                return Err(format!("shard {shard} cannot drop it yet"));
+            // Older events have to be moved to files of history first.
+            if !self.write_raw_events(router, shard, older, router.clock().wall_ms()).await {
+                return Err(cannot_yet());
             }
+        };
+        let Move::LoseRaw { ref mut below, arrived_ms, .. } = entry.what else { return Ok(()) };
+        if let Some(below) = below {
+            // After a change of the leader, this may be an intact file of the same name.
+            if damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
+                return Ok(());
+            }
+            *below = damaged_everywhere_below(router, shard, *below).await?;
+        } else {
+            let Some(kept) = kept_file(router, shard, name).await? else { return Ok(()) };
+            let Err(unread) = self.read_events(router, &kept).await else { return Ok(()) };
+            // A deletion may get here days after the request, when the file is back and only the store
+            // is away.
+            let is_archived = unread.restore.is_some();
+            if !is_archived
+                && !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)?
+            {
+                return Err(unread.why);
+            }
+            check_no_copy(router, shard, &kept.file).await?;
         }
+        before.await?;
+        record_loss(router, shard, arrived_ms).await?;
+        if !apply(router, shard, &entry, &[]).await {
+            return Err(cannot_yet());
+        }
+        self.forget_failed_move(shard);
+        tracing::warn!(%shard, file = name, "gave up an unreadable file of raw events, as requested");
+        Ok(())
     }
 }

@@ -387,8 +387,7 @@ impl ShardEvents {
 fn damaged_here(raw: &PinnedRaw, shard: ShardId, router: &ShardRouter) -> Option<UnreadableFile> {
     let file = own_file(shard, raw.damaged()?);
     let others = if router.cluster().is_some() {
-        ". Other nodes have copies of their own of what is in it: `tallymesh cluster move` has one \
-         of them lead the shard"
+        ", whose replica is rebuilt if another one is intact"
     } else {
         ""
     };

@@ -5,6 +5,7 @@
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_cluster::meta::audit::Author;
+use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
@@ -59,12 +60,12 @@ pub fn warnings(state: &MetaState) -> Vec<String> {
     running(state).into_iter().filter_map(message).collect()
 }
 
-/// Makes all orders that wait for a file of raw events continue without it. Returns the number of
-/// such orders.
+/// Makes all orders that wait for a file of raw events continue without it, once no replica has a
+/// copy. Returns the number of such orders.
 ///
 /// # Errors
 /// The file contains windows, or the metadata group has no majority.
-pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<usize, String> {
+pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<usize, Problem> {
     let waiting =
         running(router.agreed().state()).into_iter().filter(|(_, order)| order.waits_for(file));
     let waiting: Vec<(Tenant, Order)> = waiting.collect();
@@ -72,7 +73,7 @@ pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<us
         .iter()
         .any(|(_, order)| order.waits.as_ref().is_some_and(|waits| !waits.unread.is_raw))
     {
-        return Err(has_windows(file));
+        return Err(Problem::new(ErrorCode::BadParameter, has_windows(file)).field("file"));
     }
     for (tenant, order) in &waiting {
         let now_ms = router.clock().wall_ms();
@@ -84,7 +85,8 @@ pub async fn give_up(router: &ShardRouter, by: &Author, file: &str) -> Result<us
                 (waits.times, waits.until_ms) = (0, now_ms);
             }
         };
-        update_as(router, Some(by), tenant, order, go_on).await?;
+        let updated = update_as(router, Some(by), tenant, order, go_on).await;
+        updated.map_err(|why| Problem::new(ErrorCode::ShardUnavailable, why))?;
     }
     Ok(waiting.len())
 }

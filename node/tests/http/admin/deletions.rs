@@ -196,6 +196,9 @@ async fn somebody_is_forgotten_when_a_file_is_back_or_was_given_up() {
     until_stored(&node, 160).await;
     node.restart_with(|_| {}).await;
     lose(lake.path(), away.path());
+    // A store without any of its files would pass for the wrong one.
+    let folder = lake.path().join(node.node().app().router.cluster_id());
+    std::fs::write(folder.join("_accepted"), "").expect("writes");
     forget(&node, "u4").await;
     until(&node, |now| now["waits"].is_string()).await;
     let give_up =

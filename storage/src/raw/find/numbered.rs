@@ -14,7 +14,6 @@ use super::PinnedRaw;
 use crate::checksum;
 use crate::raw::RawEvent;
 use crate::raw::file_format::RawFileRef;
-use crate::raw::file_format::directory;
 use crate::raw::part::RawPart;
 use crate::windows::ScanStopped;
 
@@ -74,15 +73,14 @@ impl PinnedRaw {
             .iter()
             .filter(|file| file.entry.first < numbers.end && file.entry.end > numbers.start)
         {
-            let content = file.content.as_ref().ok_or(ScanStopped::History)?;
-            for stretch in directory(content).ok_or(ScanStopped::History)? {
+            for stretch in file.stretches()? {
                 if stretch.first >= numbers.end
                     || stretch.first + u64::from(stretch.events) <= numbers.start
                 {
                     continue;
                 }
-                for part in stretch.parts(stretch.of(content).ok_or(ScanStopped::History)?) {
-                    let part = part.ok_or(ScanStopped::History)?;
+                for part in file.parts(&stretch)? {
+                    let part = part?;
                     if part.overlaps(numbers) {
                         each(&part)?;
                     }

@@ -316,7 +316,12 @@ fn an_unreadable_file_can_be_given_up_and_earlier_events_are_incomplete_then() {
     let path = files.dir().join(&damaged);
     disk.flip_bit(&path, disk.len(&path).expect("a length") / 2, 1).expect("flips");
     let (mut state, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
+    assert_eq!(state.raw_failed_below(), None, "nobody has read it yet");
     assert_eq!(state.pin_raw(&every_raw()).damaged(), Some(damaged.as_str()));
+    assert_eq!(state.raw_failed_below(), Some(20));
+    let damage = state.saved_raw().verify();
+    let lacking = [0..11, 10..15, 12..30, 20..30].map(|events| damage.lacks_first(events));
+    assert_eq!(lacking, [None, Some(10..15), Some(12..20), None]);
     let apply = |state: &mut ShardState, entry: &HistoryEntry, contents: &[&[u8]], index| {
         state
             .apply(index, &encode_history(BASE_MS + 4 * HOUR_MS, entry, contents))

@@ -17,7 +17,8 @@ use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::OpenHistory;
 
-use super::{RepairOutcome, Repaired, blocking, check_no_copy, look, record, unavailable};
+use super::{RepairOutcome, Repaired, blocking, look, record, unavailable};
+use crate::lake::unreadable_files::check_no_copy;
 use crate::lake::{History, apply, name_dimensions};
 
 /// Maximum size of the lost files that are rebuilt together, in bytes. Parts of the same windows
@@ -80,7 +81,7 @@ impl History {
                 return Ok(Repaired { outcome: RepairOutcome::Lost, files, why });
             };
             for file in &lost {
-                check_no_copy(router, shard, file).await?;
+                check_no_copy(router, shard, file).await.map_err(unavailable)?;
             }
             record_loss(router, by, shard, &lost).await?;
             (RepairOutcome::GivenUp, why)

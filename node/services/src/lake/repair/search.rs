@@ -4,16 +4,15 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::Problem;
-use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
-use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{Grain, rfc3339};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 use utoipa::ToSchema;
 
-use super::{blocking, look, other_replicas, unavailable};
+use super::{look, unavailable};
 use crate::lake::store::Store;
-use crate::lake::unreadable_files::own_file;
+use crate::lake::unreadable_files::{damaged_own_file, other_replicas};
 use crate::lake::{History, StoreListing, led};
 
 /// Maximum number of lost files that are listed for one shard.
@@ -44,16 +43,6 @@ pub struct MissingFile {
     /// End of its event times, exclusive.
     #[schema(required, format = DateTime)]
     pub to: Option<String>,
-}
-
-/// The oldest damaged file of raw events in the directory of a shard.
-pub(super) async fn damaged_own_file(
-    router: &ShardRouter,
-    shard: ShardId,
-) -> Result<Option<String>, Problem> {
-    let pin = |state: &ShardState| state.pin_raw(&ShardEventsQuery::all(DEFAULT_TENANT));
-    let pinned = look(router, shard, pin).await?;
-    blocking(move || pinned.damaged().map(|name| own_file(shard, name))).await
 }
 
 impl History {
@@ -92,7 +81,7 @@ impl History {
             {
                 found.data.extend(missing);
             }
-            let own = damaged_own_file(router, shard).await?;
+            let own = damaged_own_file(router, shard).await.map_err(unavailable)?;
             found.data.extend(own.map(|file| MissingFile {
                 file,
                 grain: None,
@@ -113,7 +102,7 @@ impl History {
     ///
     /// # Errors
     /// That cannot be told now.
-    pub(super) async fn is_lost(
+    pub(in crate::lake) async fn is_lost(
         &self,
         router: &ShardRouter,
         shard: ShardId,

@@ -111,6 +111,8 @@ async fn a_file_is_given_up_when_it_is_lost_and_not_when_the_store_is_away() {
     assert_eq!(give_up(1).await, Ok(Some(RepairOutcome::Intact)));
     std::fs::rename(&folder, &away).expect("moves");
     assert_eq!(give_up(0).await, Err(ErrorCode::ShardUnavailable), "a volume is not mounted");
+    let for_a_deletion = Box::pin(history.give_up(router, ShardId(0), &before[0])).await;
+    assert!(for_a_deletion.is_err());
     std::fs::rename(&away, &folder).expect("moves back");
     std::fs::remove_file(folder.join(&before[0])).expect("deletes");
     assert_eq!([give_up(0).await, give_up(0).await], [Ok(Some(RepairOutcome::GivenUp)), Ok(None)]);

@@ -1,0 +1,129 @@
+//! Reads a file of raw events that a snapshot wrote, and remembers if it turned out to be damaged.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
+use super::part::RawPart;
+use super::{OVERDUE_MS, RawStore};
+use crate::windows::ScanStopped;
+
+pub struct RawFile {
+    pub entry: RawFileRef,
+    /// The mapped file, or `None` if it cannot be read. Queries for its events then fail, but
+    /// counting continues.
+    content: Option<Bytes>,
+    /// Whether a read has failed. This is not part of the replicated state.
+    has_failed: AtomicBool,
+}
+
+impl RawFile {
+    pub fn new(entry: RawFileRef, content: Option<Bytes>) -> Arc<Self> {
+        Arc::new(Self { entry, has_failed: content.is_none().into(), content })
+    }
+
+    fn or_fail<T>(&self, read: Option<T>) -> Result<T, ScanStopped> {
+        read.ok_or_else(|| {
+            self.has_failed.store(true, Ordering::Relaxed);
+            ScanStopped::History
+        })
+    }
+
+    /// The directory of the file.
+    pub fn stretches(&self) -> Result<Vec<Stretch>, ScanStopped> {
+        self.or_fail(self.content.as_deref().and_then(directory))
+    }
+
+    /// The bytes of a stretch, verified by their checksum.
+    pub fn bytes_of(&self, stretch: &Stretch) -> Result<Bytes, ScanStopped> {
+        self.or_fail(self.content.as_ref().and_then(|content| stretch.of(content)))
+    }
+
+    /// The parts of a stretch, in order of arrival.
+    pub fn parts(
+        &self,
+        stretch: &Stretch,
+    ) -> Result<impl Iterator<Item = Result<RawPart, ScanStopped>>, ScanStopped> {
+        Ok(stretch.parts(self.bytes_of(stretch)?).map(|part| self.or_fail(part)))
+    }
+
+    /// Reads the whole file to find out whether it is damaged.
+    pub fn is_damaged(&self) -> bool {
+        let read = |stretch| self.parts(&stretch)?.try_for_each(|part| part.map(drop));
+        self.stretches().and_then(|all| all.into_iter().try_for_each(read)).is_err()
+    }
+
+    /// Whether the file has events that should have been deleted from disk by now.
+    pub fn is_overdue(&self, gone_ms: i64) -> bool {
+        self.entry.arrived_from_ms.saturating_add(OVERDUE_MS) < gone_ms
+    }
+
+    /// The content without events that arrived before `gone_ms`.
+    pub fn cut(&self, gone_ms: i64) -> Result<FileBuilder, ScanStopped> {
+        let mut builder = FileBuilder::default();
+        for stretch in self.stretches()?.iter().filter(|stretch| stretch.arrived_ms >= gone_ms) {
+            if stretch.arrived_from_ms >= gone_ms {
+                builder.push_stretch(stretch, &self.bytes_of(stretch)?);
+                continue;
+            }
+            for part in self.parts(stretch)? {
+                let part = part?;
+                if part.arrived_ms >= gone_ms {
+                    builder.push(&Arc::new(part));
+                }
+            }
+        }
+        Ok(builder)
+    }
+}
+
+/// The files of a replica at one moment, to be verified without the shard's lock.
+pub struct RawFiles {
+    files: Vec<Arc<RawFile>>,
+    first: u64,
+    next: u64,
+}
+
+/// Which raw events a replica cannot read. Replicas divide their events into different files, so
+/// they compare event numbers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RawDamage {
+    /// The events of each damaged file, the oldest first.
+    pub numbers: Vec<Range<u64>>,
+    /// The number of the next event that the replica will get.
+    pub next: u64,
+}
+
+impl RawDamage {
+    /// Shortens a range to the damaged file that has its first event. `None` if no such file has it.
+    pub fn lacks_first(&self, events: Range<u64>) -> Option<Range<u64>> {
+        let damaged = self.numbers.iter().find(|damaged| damaged.contains(&events.start))?;
+        Some(events.start..damaged.end.min(events.end))
+    }
+}
+
+impl RawFiles {
+    /// Reads all files.
+    pub fn verify(&self) -> RawDamage {
+        let damaged = self.files.iter().filter(|file| file.is_damaged());
+        let numbers =
+            damaged.map(|file| file.entry.first.max(self.first)..file.entry.end).collect();
+        RawDamage { numbers, next: self.next }
+    }
+}
+
+impl RawStore {
+    pub fn files(&self) -> RawFiles {
+        RawFiles { files: self.files.clone(), first: self.first, next: self.next }
+    }
+
+    /// The number after the last event of the files for which a read has failed. Reads nothing.
+    pub fn failed_below(&self) -> Option<u64> {
+        let failed = self.files.iter().rfind(|file| file.has_failed.load(Ordering::Relaxed));
+        failed.map(|file| file.entry.end)
+    }
+}
