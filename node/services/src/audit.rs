@@ -38,6 +38,10 @@ const SCHEDULE_TICK: Duration = Duration::from_secs(1);
 /// Number of days to compare by default.
 const DAYS_DEFAULT: i64 = 30;
 
+/// Replaces the usual advice about a damaged log, which relies on the next snapshot.
+const LOG_STOPPED: &str =
+    "The log has stopped. See `tallymesh health` and ops/damaged-files.md before you restart.";
+
 pub struct Auditor {
     pub router: ShardRouter,
     pub clickhouse: Option<Arc<Export>>,
@@ -272,6 +276,10 @@ impl Auditor {
             .map_or_else(|| self.node.clone(), |cluster| cluster.name_of(cluster.me()));
         for difference in &mut copy.differences.told {
             (difference.node, difference.shard) = (node.clone(), shard.0);
+            if difference.layer == Layer::Log && self.router.local().log_stats().poisoned.is_some()
+            {
+                difference.advice = LOG_STOPPED.to_owned();
+            }
         }
         copy.layers.into_iter().for_each(|layer| add_layer(&mut found.layers, layer));
         found.differences.extend(copy.differences);

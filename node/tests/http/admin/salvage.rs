@@ -112,6 +112,7 @@ async fn a_deleted_log_acknowledges_nothing_and_can_be_put_back() {
     let sent = node.post_ndjson(lines(80..90)).await;
     assert!(sent.status >= 500, "{sent:?}");
     until(&node, "/health", "was deleted or replaced").await;
+    assert!(node.audit("").await.to_string().contains("The log has stopped"));
 
     std::fs::copy(descriptor, segment).expect("is still open");
     node.restart_with(|_| {}).await;
