@@ -104,10 +104,19 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     logs::start(&config.logs).map_err(CliError::Failed)?;
     let deaf = |e| CliError::Failed(format!("cannot listen for signals: {e}"));
     ignore_reload_signals().map_err(deaf)?;
-    let node = RunningNode::start(config, Machine::this_one())
-        .await
-        .map_err(|e| CliError::Failed(e.to_string()))?;
-    interrupted().await.map_err(deaf)?;
+    // This listens before the node is ready, so that no signal after that can kill it.
+    let mut stop = std::pin::pin!(interrupted());
+    let node = tokio::select! {
+        biased;
+        stopped = &mut stop => {
+            stopped.map_err(deaf)?;
+            // A start may take minutes, and is safe to abandon at any point.
+            std::process::exit(0)
+        }
+        node = RunningNode::start(config, Machine::this_one()) => node,
+    };
+    let node = node.map_err(|e| CliError::Failed(e.to_string()))?;
+    stop.await.map_err(deaf)?;
     node.shutdown().await;
     Ok(())
 }
