@@ -18,24 +18,37 @@ impl ractor::Message for Message {}
 /// The supervisor. It runs none of the node's code, so that code cannot make it fail.
 pub(super) struct SupervisorActor;
 
+/// The actors of a running supervisor. If that dies all the same, they die with it, and nobody is
+/// left to record that. The tree would then show them as healthy for ever.
+pub(super) struct Supervised(Arc<Children>);
+
+impl Drop for Supervised {
+    fn drop(&mut self) {
+        let children = self.0.actors.lock().clone();
+        for child in children.iter().filter(|child| !child.has_ended() && !*child.end.borrow()) {
+            child.mark_finished(ActorState::Failed, Some("its supervisor has died".to_owned()));
+        }
+    }
+}
+
 impl Actor for SupervisorActor {
     type Msg = Message;
-    type State = Arc<Children>;
+    type State = Supervised;
     type Arguments = Arc<Children>;
 
     async fn pre_start(
         &self,
         _: ActorRef<Message>,
         children: Arc<Children>,
-    ) -> Result<Arc<Children>, ActorProcessingErr> {
-        Ok(children)
+    ) -> Result<Supervised, ActorProcessingErr> {
+        Ok(Supervised(children))
     }
 
     async fn handle(
         &self,
         myself: ActorRef<Message>,
         Message::Start(child): Message,
-        _: &mut Arc<Children>,
+        _: &mut Supervised,
     ) -> Result<(), ActorProcessingErr> {
         let Some(new_run) = child.claim_next_run() else { return Ok(()) };
         let run = (child.clone(), new_run, child.context());
@@ -50,7 +63,7 @@ impl Actor for SupervisorActor {
         &self,
         myself: ActorRef<Message>,
         event: SupervisionEvent,
-        children: &mut Arc<Children>,
+        Supervised(children): &mut Supervised,
     ) -> Result<(), ActorProcessingErr> {
         let of = |run: &ActorCell| {
             let actors = children.actors.lock();

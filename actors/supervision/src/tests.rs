@@ -160,3 +160,23 @@ async fn end_waits_for_running_work_and_not_for_a_restart_delay() {
     tree.spawn("late", |_| async { Ok(()) });
     reaches(&tree, "late", ActorState::Ended, 0).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn actors_of_a_dead_supervisor_are_reported_and_do_not_hold_up_the_end() {
+    /// An error that makes whoever prints it panic.
+    #[derive(Debug, thiserror::Error)]
+    #[error("{}", _0[1])]
+    struct Unprintable(Vec<u8>);
+
+    let tree = Supervisor::start("node");
+    tree.supervisor("below").spawn("bystander", |_| std::future::pending::<()>());
+    tree.spawn("culprit", |mut context| async move {
+        context.pause(Duration::from_secs(1)).await;
+        Err(Unprintable(Vec::new()).into())
+    });
+    for name in ["culprit", "bystander"] {
+        let trouble = reaches(&tree, name, ActorState::Failed, 0).await.trouble().unwrap();
+        assert!(trouble.ends_with("its supervisor has died"), "{trouble}");
+    }
+    tree.end().await;
+}
