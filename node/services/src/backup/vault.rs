@@ -166,7 +166,7 @@ impl<'a> Vault<'a> {
     /// of deleted backups. `last` is the one that was just made. The last backup before each of the
     /// `losses` stays too. These are given by their ids, which are the epochs that they began.
     pub async fn prune(&self, newest: usize, last: &str, losses: &[u32]) -> Result<usize, String> {
-        let mut all = ending_with(self.backups().await?, last);
+        let mut all = ending_with(self.backups().await?, last)?;
         let mut spared = Vec::new();
         for loss in losses {
             for id in all.iter().rev() {
@@ -197,10 +197,15 @@ impl<'a> Vault<'a> {
 
 /// Puts sorted ids in the order in which they are deleted. Those after `last` come from a clock
 /// that was ahead, and would otherwise outlast all backups that are really newer.
-fn ending_with(mut ids: Vec<String>, last: &str) -> Vec<String> {
-    let past = ids.partition_point(|id| id.as_str() <= last);
-    ids.rotate_left(past);
-    ids
+///
+/// # Errors
+/// `last` is missing. Others may be too, and their pieces would be taken for unused ones.
+fn ending_with(mut ids: Vec<String>, last: &str) -> Result<Vec<String>, String> {
+    let at = ids.iter().position(|id| id == last).ok_or_else(|| {
+        format!("the store does not list {last}, so its listings are late or incomplete")
+    })?;
+    ids.rotate_left(at + 1);
+    Ok(ids)
 }
 
 #[cfg(test)]
@@ -210,7 +215,12 @@ mod tests {
     #[test]
     fn a_backup_from_the_future_does_not_displace_the_last_one() {
         let ids = || ["2026", "2027", "2036"].map(str::to_owned).to_vec();
-        assert_eq!(ending_with(ids(), "2027"), ["2036", "2026", "2027"]);
-        assert_eq!(ending_with(ids(), "2036"), ids());
+        assert_eq!(ending_with(ids(), "2027").unwrap(), ["2036", "2026", "2027"]);
+        assert_eq!(ending_with(ids(), "2036"), Ok(ids()));
+    }
+
+    #[test]
+    fn nothing_is_deleted_by_a_listing_that_lacks_the_last_backup() {
+        assert!(ending_with(vec!["2026".to_owned()], "2027").is_err());
     }
 }
