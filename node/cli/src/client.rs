@@ -152,12 +152,18 @@ impl From<anyhow::Error> for CliError {
     }
 }
 
+/// Prints a line to stderr. Unlike `eprintln!`, it does not panic if that is closed.
+pub fn report(line: impl std::fmt::Display) {
+    use std::io::Write;
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
 /// Prints the error of a command to stderr, and returns its exit code.
 pub fn finish(result: Result<(), CliError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error}");
+            report(format_args!("error: {error}"));
             ExitCode::from(error.exit_code())
         }
     }

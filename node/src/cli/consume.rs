@@ -225,7 +225,7 @@ impl Reading {
         }
         if self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= TELL_EVERY) {
             self.reported_at = Some(Instant::now());
-            eprintln!("Kafka: {why}; retrying");
+            tallymesh_cli::client::report(format_args!("Kafka: {why}; retrying"));
         }
         Ok(())
     }
