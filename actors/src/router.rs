@@ -150,11 +150,11 @@ impl ShardRouter {
 }
 
 fn lock(options: &NodeOptions) -> Result<DirLock, StartError> {
+    let lock = DirLock::acquire(&options.data_dir)?;
     options
         .disk
         .create_dir_all(&options.data_dir)
         .map_err(|e| StorageError::io("create", &options.data_dir, e))?;
-    let lock = DirLock::acquire(&options.data_dir)?;
     backup::restore::check_whole(options)?;
     Ok(lock)
 }

@@ -366,7 +366,7 @@ async fn look_after(app: Arc<App>, tls: Option<Arc<ClientTls>>, mut context: Con
             match app.router.local().log_works() {
                 Ok(()) => tracing::info!("disk space is sufficient again: writes are accepted"),
                 // The log reports by itself when it continues.
-                Err(_) if app.router.local().log().waits_for_room() => {}
+                Err(_) if app.router.local().log().obstacle().is_some() => {}
                 // Some file systems report a full disk only when a sync fails, which is final.
                 Err(why) => tracing::error!(
                     error = %why,

@@ -86,7 +86,9 @@ pub trait Disk: Send + Sync + 'static {
     /// Sorted names (not paths) of the files in a directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     fn len(&self, path: &Path) -> io::Result<u64>;
+    /// True also if that cannot be found out, so that no data is taken for missing.
     fn exists(&self, path: &Path) -> bool;
+    /// The error is an [`crate::Obstacle`] only if the sync has not begun, and so may be repeated.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Free and total bytes of the file system that has `path`.
     fn space(&self, path: &Path) -> io::Result<Space>;
@@ -171,15 +173,24 @@ pub(crate) fn parts_within(
 /// I/O errors. The file then still has the old content, or already all of the new one.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = temporary_name(path);
-    if disk.exists(&temporary) {
-        disk.remove(&temporary)?;
-    }
+    unless_missing(disk.remove(&temporary))?;
     let mut file = disk.create(&temporary)?;
     file.append(bytes)?;
     file.sync()?;
     drop(file);
     disk.rename(&temporary, path)?;
     disk.sync_dir(path.parent().unwrap_or(Path::new(".")))
+}
+
+/// `None` if the file was not there. Asking [`Disk::exists`] first cannot always tell.
+///
+/// # Errors
+/// Any other error of the operation.
+pub fn unless_missing<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        outcome => outcome.map(Some),
+    }
 }
 
 /// The temporary name that [`replace_file`] writes to before the rename.

@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use rustix::io::Errno;
+
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     #[error("{action} {path}: {source}")]
@@ -34,10 +36,10 @@ impl StorageError {
         Self::Io { action, path: path.into(), source }
     }
 
-    /// Whether the disk was full. If the operation left nothing incomplete, a later retry may
-    /// succeed.
-    pub fn lacks_room(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if lacks_room(source))
+    /// What stood in the way, if a later attempt may succeed.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        let Self::Io { source, .. } = self else { return None };
+        Obstacle::of(source)
     }
 
     /// Whether a file is damaged or missing, as opposed to a fault that may pass.
@@ -54,8 +56,29 @@ impl StorageError {
     }
 }
 
-/// Whether the disk is full, or the quota on it is used up.
-pub(crate) fn lacks_room(error: &std::io::Error) -> bool {
-    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded)
+/// Why the system refused an operation that may succeed later. It says nothing about the data, so
+/// it must never be taken for damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the node's disk is full, or its quota is used up")]
+    DiskFull,
+    #[error("the node has too many open files (ulimit -n, LimitNOFILE=, fs.file-max)")]
+    Descriptors,
+    #[error("the node lacks memory, or has too many mappings (vm.max_map_count)")]
+    Memory,
+    #[error("the node lacks permissions in its data directory")]
+    Permission,
+}
+
+impl Obstacle {
+    pub fn of(error: &std::io::Error) -> Option<Self> {
+        use std::io::ErrorKind::{OutOfMemory, PermissionDenied, QuotaExceeded, StorageFull};
+        match (error.kind(), Errno::from_io_error(error)) {
+            (StorageFull | QuotaExceeded, _) => Some(Self::DiskFull),
+            (OutOfMemory, _) => Some(Self::Memory),
+            (PermissionDenied, _) => Some(Self::Permission),
+            (_, Some(Errno::MFILE | Errno::NFILE)) => Some(Self::Descriptors),
+            _ => None,
+        }
+    }
 }

@@ -40,4 +40,4 @@ pub mod wal;
 pub mod windows;
 
 pub use disk::{dir_lock, space};
-pub use error::StorageError;
+pub use error::{Obstacle, StorageError};

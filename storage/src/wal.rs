@@ -33,8 +33,8 @@
 //! **If the writer panics**, another one replaces it and reads the files as after a crash
 //! ([`Wal::read_again`]). All pending requests get an error.
 //!
-//! **If the disk is full**, the writer's thread repeats the write until there is room
-//! ([`Wal::waits_for_room`]). Requests stay pending meanwhile.
+//! **If the disk is full, or a file cannot be opened now**, the writer's thread keeps trying
+//! ([`Wal::obstacle`]). Requests stay pending meanwhile.
 //!
 //! **Any other failed write is final, and so is every failed sync.** Every pending and later
 //! request fails, and nothing is retried, because data that is readable after a failed sync may not
@@ -42,9 +42,9 @@
 //! checkpoint covers it.
 
 mod format;
+mod obstacles;
 mod on_disk;
 mod recover;
-mod room;
 mod segment;
 mod shared;
 mod stats;
@@ -55,14 +55,13 @@ mod writer;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::StorageError;
 use crate::clock::Clock;
 use crate::disk::Disk;
+use crate::{Obstacle, StorageError};
 use shared::Shared;
 use shared::request::Op;
 
@@ -212,16 +211,16 @@ impl Wal {
         self.shared.is_lost()
     }
 
-    /// Whether the writer waits because the disk is full. Requests are still queued, but none
+    /// What the writer waits for, such as a full disk. Requests are still queued, but none
     /// completes, so callers should hold back theirs. It is cheap enough for every request.
-    pub fn waits_for_room(&self) -> bool {
-        self.shared.waits_for_room.load(Ordering::Relaxed)
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.shared.obstacle.get()
     }
 
-    /// From now on a full disk stops the log, like any other failed write. This is for shutdown,
-    /// which would otherwise wait for pending requests until somebody makes room.
-    pub fn stop_waiting_for_room(&self) {
-        self.shared.stop_waiting_for_room();
+    /// From now on an obstacle stops the log, like any other failed write. This is for shutdown,
+    /// which would otherwise wait for pending requests until somebody removes it.
+    pub fn stop_waiting(&self) {
+        self.shared.stop_waiting();
     }
 
     /// Appends entries. They must continue the log of the group without a gap; the very first may

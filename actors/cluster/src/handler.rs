@@ -14,7 +14,7 @@ use tallymesh_protocol::log_format::FORMAT_JOURNEYS;
 use tallymesh_protocol::profile::ChangesBuilder;
 use tallymesh_protocol::query::answer::Tiers;
 use tallymesh_replica::AppendError;
-use tallymesh_replica::local::LOG_WAITS_FOR_ROOM;
+use tallymesh_replica::local::log_waits;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::raft::peers::no_replica;
 use tallymesh_replica::replicator::ReplicatorError;
@@ -82,11 +82,11 @@ impl Cluster {
         }
         match request.kind {
             // A replica that waits for the log takes no messages, and openraft would queue them
-            // without a limit for as long as the disk is full.
+            // without a limit for as long as that lasts.
             RpcKind::Vote | RpcKind::AppendEntries | RpcKind::InstallSnapshot
-                if self.local().log().waits_for_room() =>
+                if let Some(obstacle) = self.local().log().obstacle() =>
             {
-                Err(Refusal::new(RefusalCode::Overloaded, LOG_WAITS_FOR_ROOM))
+                Err(Refusal::new(RefusalCode::Overloaded, log_waits(obstacle)))
             }
             RpcKind::Vote
             | RpcKind::Standing
@@ -245,7 +245,10 @@ impl Cluster {
             Ask::LastLogs if self.inner.recovering.available_permits() == 0 => {
                 Err(failed("a recovery is running there; run one at a time"))
             }
-            Ask::LastLogs => messages::to_bytes(self.last_logs()),
+            Ask::LastLogs => {
+                let logs = self.last_logs().map_err(|why| Refusal::new(RefusalCode::Failed, why));
+                messages::to_bytes(logs?)
+            }
             Ask::Status => messages::to_bytes(self.report().await),
             Ask::Checksums => messages::to_bytes(self.checksums()),
             Ask::Snapshot { shard } => {

@@ -122,7 +122,7 @@ impl NodeServices {
         let actors = self.actors(local).into_iter().filter(|actor| !is_told(actor));
         undecided
             .into_iter()
-            .chain(local.without_room())
+            .chain(local.postponed_snapshots())
             .chain(actors.filter_map(|actor| actor.trouble()))
             .collect()
     }

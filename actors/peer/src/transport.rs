@@ -374,10 +374,7 @@ impl ConnectionLoop {
     fn accepted(&mut self, accepted: io::Result<(TcpStream, SocketAddr)>) {
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "could not accept a connection to the peer port");
-                return;
-            }
+            Err(error) => return self.not_accepted("unknown".to_owned(), error.to_string()),
         };
         let permit = match self.handshakes.admit(from.ip()) {
             Ok(permit) => permit,

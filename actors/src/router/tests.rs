@@ -3,6 +3,7 @@ mod cancel;
 mod cluster;
 mod idle;
 mod life;
+mod obstacles;
 mod panics;
 mod power_cut;
 mod unequal;

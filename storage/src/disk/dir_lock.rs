@@ -2,13 +2,17 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use super::{Disk, RealDisk};
 use crate::StorageError;
 
 const LOCK_NAME: &str = "LOCK";
 /// Maximum length of a process id written in decimal, in bytes.
 const HOLDER_BYTES_MAX: u64 = 32;
+/// The permissions of other users. A new data directory has none, because it has personal data.
+const OTHERS: u32 = 0o007;
 
 /// An exclusive lock on a data directory. The kernel releases it when the process ends, even after
 /// a crash.
@@ -21,6 +25,11 @@ pub struct DirLock {
 }
 
 impl DirLock {
+    /// Whether a process has ever locked this directory.
+    pub fn has_been_in(dir: &Path) -> bool {
+        RealDisk.exists(&dir.join(LOCK_NAME))
+    }
+
     /// Locks the directory, and creates it if it is missing.
     ///
     /// # Errors
@@ -28,7 +37,13 @@ impl DirLock {
     /// I/O errors.
     pub fn acquire(dir: &Path) -> Result<Self, StorageError> {
         let path = dir.join(LOCK_NAME);
-        std::fs::create_dir_all(dir).map_err(|e| StorageError::io("make", dir, e))?;
+        if !dir.is_dir() {
+            RealDisk.create_dir_all(dir).map_err(|e| StorageError::io("create", dir, e))?;
+            // Some file systems have no permissions.
+            let _ = dir.metadata().and_then(|made| {
+                std::fs::set_permissions(dir, PermissionsExt::from_mode(made.mode() & !OTHERS))
+            });
+        }
         let open =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         let mut file = open.map_err(|e| StorageError::io("open", &path, e))?;
@@ -66,6 +81,19 @@ fn held_by(file: &mut File, dir: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_directory_is_closed_to_other_users_and_an_existing_one_is_left_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("new/data");
+        let for_others = || {
+            DirLock::acquire(&data).unwrap();
+            data.metadata().unwrap().mode() & 0o7
+        };
+        assert_eq!(for_others(), 0);
+        std::fs::set_permissions(&data, PermissionsExt::from_mode(0o755)).unwrap();
+        assert_eq!(for_others(), 0o5);
+    }
 
     #[test]
     fn a_second_process_is_refused_with_the_pid_of_the_first_until_it_ends() {

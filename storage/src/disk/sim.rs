@@ -189,9 +189,22 @@ impl SimDisk {
         self.state.lock().faults.capacity_bytes = bytes;
     }
 
-    /// While this is set, reading a whole file fails as in a process that has too many open files.
+    /// While this is set, opening a file fails as in a process that has too many open files.
     pub fn lack_descriptors(&self, lacks: bool) {
         self.state.lock().faults.lacks_descriptors = lacks;
+    }
+
+    /// While this is set, removing a file fails for lack of permission.
+    pub fn deny_removals(&self, denies: bool) {
+        self.state.lock().faults.denies_removals = denies;
+    }
+
+    /// Runs `work`, in which only the `nth` file to be opened, counted from 0, lacks a descriptor.
+    /// `None` if it did not open so many.
+    pub fn with_failed_open<T>(&self, nth: u64, work: impl FnOnce() -> T) -> Option<T> {
+        self.state.lock().faults.opens_left = Some(nth);
+        let outcome = work();
+        self.state.lock().faults.opens_left.take().is_none().then_some(outcome)
     }
 
     /// Flips one bit on the medium and in the cache, like damage at rest.
@@ -327,6 +340,7 @@ impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.gate.pass();
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.faults.check()?;
         state.directory_of(path)?;
         if state.names.contains_key(path) {
@@ -342,6 +356,7 @@ impl Disk for SimDisk {
 
     fn append(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.begin_read()?;
         let inode = *state.names.get(path).ok_or_else(not_found)?;
         state.file(path)?.open_at_end();
@@ -350,15 +365,14 @@ impl Disk for SimDisk {
 
     fn read(&self, path: &Path) -> io::Result<Bytes> {
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.begin_read()?;
-        if state.faults.lacks_descriptors {
-            return Err(rustix::io::Errno::MFILE.into());
-        }
         Ok(aligned_copy(state.file(path)?.cached()))
     }
 
     fn read_at(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.begin_read()?;
         let bytes = state.file(path)?.cached();
         let end = (offset as usize).checked_add(len).ok_or(io::ErrorKind::InvalidInput)?;
@@ -367,6 +381,7 @@ impl Disk for SimDisk {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.begin_read()?;
         let inode = *state.names.get(path).ok_or_else(not_found)?;
         Ok(Arc::new(SimFile { disk: self.clone(), inode, boot: state.boot }))
@@ -375,6 +390,7 @@ impl Disk for SimDisk {
     fn truncate(&self, path: &Path, len: u64) -> io::Result<()> {
         self.gate.pass();
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.faults.check()?;
         if len > state.file(path)?.cached().len() as u64 {
             return Err(io::Error::new(
@@ -407,6 +423,9 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.faults.check()?;
         state.file(path)?;
+        if state.faults.denies_removals {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         let is_cut = state.begin(|c| &mut c.removes)?;
         state.change_name(NameChange::Remove { path: path.to_owned() });
         done(is_cut)
@@ -414,6 +433,7 @@ impl Disk for SimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut state = self.state.lock();
+        state.faults.open()?;
         state.begin_read()?;
         if !state.dirs.contains(dir) {
             return Err(not_found());
@@ -436,6 +456,7 @@ impl Disk for SimDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.gate.pass();
         let mut state = self.state.lock();
+        state.faults.open()?;
         done(state.begin(|c| &mut c.dir_syncs)?)?;
         if state.faults.lies {
             return Ok(());

@@ -70,9 +70,9 @@ impl Drop for HeldFiles {
                 continue;
             }
             committed.held.remove(name);
-            if !committed.is_named(name) {
-                // Best effort: leftover files are deleted at the next startup.
-                let _ = self.files.remove(name);
+            if !committed.is_named(name) && self.files.remove(name).is_err() {
+                // It may have erased data. The next snapshot deletes it, or reports why not.
+                committed.live.insert(name.clone());
             }
         }
     }

@@ -12,9 +12,9 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::io::Errno;
 
 use super::FileRef;
+use crate::Obstacle;
 use crate::disk::Disk;
 
 /// Maximum number of deleted files that this process keeps readable. Installing a snapshot may
@@ -43,8 +43,8 @@ struct State {
     /// Keeps `in_use` alive after the deletion.
     deleted: Option<Deleted>,
     has_logged: bool,
-    /// Whether the last attempt to read failed for lack of memory or descriptors.
-    met_shortage: bool,
+    /// Whether the last attempt to read met an [`Obstacle`].
+    met_obstacle: bool,
 }
 
 /// The content of a deleted file, which counts towards [`DELETED_FILES_MAX`].
@@ -97,10 +97,10 @@ impl OnDemandFile {
     }
 
     /// Whether a failure to read the file says nothing about the disk: a snapshot has deleted it,
-    /// or the process lacked memory or descriptors.
+    /// or the process lacked memory, descriptors or permissions.
     pub fn is_excused(&self) -> bool {
         let state = self.state.lock();
-        state.is_deleted || state.met_shortage
+        state.is_deleted || state.met_obstacle
     }
 
     fn content(&self, state: &mut State) -> io::Result<Arc<Bytes>> {
@@ -115,8 +115,7 @@ impl OnDemandFile {
             Source::Memory(content) => Ok(content.clone()),
         };
         let read = read.and_then(|content| content.ok_or_else(|| io::ErrorKind::NotFound.into()));
-        let errno = read.as_ref().err().and_then(Errno::from_io_error);
-        state.met_shortage = matches!(errno, Some(Errno::NOMEM | Errno::MFILE | Errno::NFILE));
+        state.met_obstacle = read.as_ref().err().and_then(Obstacle::of).is_some();
         let content = Arc::new(read.inspect_err(|error| {
             if !state.is_deleted && !std::mem::replace(&mut state.has_logged, true) {
                 tracing::error!(file = name, %error, "a history file cannot be read on this node");

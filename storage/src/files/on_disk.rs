@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::on_demand::{DELETED_FILES_MAX, Handles};
 use super::{FileRef, ImmutableFiles, OnDemandFile};
-use crate::disk::{Disk, DiskFile, PARTS_MAPPED_BYTES_ABOVE, ReadAt};
+use crate::disk::{Disk, DiskFile, PARTS_MAPPED_BYTES_ABOVE, ReadAt, unless_missing};
 use crate::{StorageError, fail_point};
 
 const MANIFEST: &str = "snapshot";
@@ -36,7 +36,7 @@ pub(super) struct Shared {
 pub(super) struct Committed {
     /// The `order` with which the durable manifest was committed, if there is a manifest.
     order: Option<u64>,
-    /// Files that the durable manifest names.
+    /// Files that the durable manifest names, and older ones that could not be deleted yet.
     pub(super) live: BTreeSet<String>,
     /// Files of another replica's snapshot that is about to be installed.
     pub(super) expected: BTreeSet<String>,
@@ -174,10 +174,7 @@ impl ShardFiles {
     /// I/O errors.
     pub fn read_manifest(&self) -> Result<Option<Bytes>, StorageError> {
         let path = self.manifest_path();
-        if !self.disk.exists(&path) {
-            return Ok(None);
-        }
-        self.disk.read(&path).map(Some).map_err(|e| StorageError::io("read", path, e))
+        unless_missing(self.disk.read(&path)).map_err(|e| StorageError::io("read", path, e))
     }
 
     /// Makes the manifest that was read at startup the current one, and deletes all files that it
@@ -187,6 +184,8 @@ impl ShardFiles {
     /// I/O errors.
     pub fn adopt(&self, order: Option<u64>, live: BTreeSet<String>) -> Result<(), StorageError> {
         let mut committed = self.shared.committed.lock();
+        // Whoever renamed the manifest into place may have stopped before making that durable.
+        self.sync_dir()?;
         for name in
             self.disk.list(&self.dir).map_err(|e| StorageError::io("list", &*self.dir, e))?
         {
@@ -197,6 +196,12 @@ impl ShardFiles {
         }
         *committed = Committed { order, live, ..Committed::default() };
         Ok(())
+    }
+
+    /// Whether a failure has left it unclear which snapshot is on the disk. No more are written
+    /// until the directory is opened again.
+    pub fn is_poisoned(&self) -> bool {
+        self.shared.committed.lock().poisoned.is_some()
     }
 
     /// Lets the next manifest replace the current one even if it is older.
@@ -212,12 +217,8 @@ impl ShardFiles {
     pub(super) fn remove(&self, name: &str) -> Result<(), StorageError> {
         self.shared.handles.before_deletion(name, DELETED_FILES_MAX);
         let path = self.dir.join(name);
-        match self.disk.remove(&path) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                Err(StorageError::io("remove", path, e))
-            }
-            _ => Ok(()),
-        }
+        let removed = unless_missing(self.disk.remove(&path));
+        removed.map(drop).map_err(|e| StorageError::io("remove", path, e))
     }
 
     fn write_synced(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
@@ -394,7 +395,8 @@ impl ShardWriter {
         self.written.clear();
         *committed = Committed { order: Some(order), live, expected, held, poisoned: None };
         for name in old {
-            files.remove(&name)?;
+            // After an error, the caller would take the previous manifest for the current one.
+            files.remove(&name).inspect_err(|e| committed.poisoned = Some(e.to_string()))?;
         }
         drop(committed);
         // Otherwise all that a query, an audit or a merge has ever read would stay in the memory
@@ -413,7 +415,11 @@ impl ShardFiles {
         committed: &mut Committed,
         writer: &mut ShardWriter,
     ) -> Result<(), StorageError> {
-        self.sync_dir().inspect_err(|e| committed.poisoned = Some(e.to_string()))?;
+        self.sync_dir().inspect_err(|error| {
+            if error.obstacle().is_none() {
+                committed.poisoned = Some(error.to_string());
+            }
+        })?;
         self.remove(MANIFEST_TEMPORARY)?;
         let temporary = self.dir.join(MANIFEST_TEMPORARY);
         let mut file =

@@ -235,3 +235,25 @@ fn a_deleted_file_that_is_not_kept_on_demand_is_unreadable_but_not_damaged() {
     disk.put(&Path::new(DIR).join(&second.name), b"2");
     assert_eq!(lost.read().expect("a failure is not remembered"), "2");
 }
+
+#[test]
+fn a_held_file_that_could_not_be_deleted_goes_with_the_next_snapshot() {
+    let disk = SimDisk::new();
+    let files = ShardFiles::open(Arc::new(disk.clone()), "/0").unwrap();
+    let save = |order| {
+        let mut writer = files.writer();
+        let name = writer.write("keys", b"x").unwrap().name;
+        writer.commit(order, b"manifest", [name].into())
+    };
+    save(1).unwrap();
+    let held = files.hold().unwrap();
+    save(2).unwrap();
+    disk.deny_removals(true);
+    drop(held);
+    disk.deny_removals(false);
+    save(3).unwrap();
+    assert_eq!(disk.files().len(), 2, "the manifest and its file");
+
+    disk.deny_removals(true);
+    assert!(save(4).is_err() && files.is_poisoned(), "it is durable, but its caller cannot know");
+}

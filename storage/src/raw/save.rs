@@ -157,9 +157,16 @@ impl RawStore {
     }
 
     /// Loads the state from a manifest. Files are mapped and only read when they are needed; one
-    /// that cannot be mapped does not stop the shard from counting.
-    pub fn load(manifest: &RawManifest, files: &dyn ImmutableFiles, log_time_ms: i64) -> Self {
-        let open = |entry: &RawFileRef| RawFile::new(entry.clone(), map(&entry.file, files));
+    /// that is lost does not stop the shard from counting.
+    ///
+    /// # Errors
+    /// An [`crate::Obstacle`].
+    pub fn load(
+        manifest: &RawManifest,
+        files: &dyn ImmutableFiles,
+        log_time_ms: i64,
+    ) -> Result<Self, StorageError> {
+        let open = |entry: &RawFileRef| Ok(RawFile::new(entry.clone(), map(&entry.file, files)?));
         let RawManifest {
             next,
             first,
@@ -177,7 +184,7 @@ impl RawStore {
         } = manifest;
         let taken_lists =
             TakenLists { latest: taken.clone(), latest_ms: *taken_ms, days: taken_by_day.clone() };
-        Self {
+        Ok(Self {
             next: *next,
             first: *first,
             began_ms: *began_ms,
@@ -192,26 +199,27 @@ impl RawStore {
             taken: taken_lists.all(),
             taken_lists,
             forgot_ms: *forgot_ms,
-            files: entries.iter().map(open).collect(),
+            files: entries.iter().map(open).collect::<Result<_, StorageError>>()?,
             deleted: DeletedEvents {
                 below: entries.first().map_or(*next, |entry| entry.first),
                 ..DeletedEvents::default()
             },
             ..Self::default()
-        }
+        })
     }
 }
 
-fn map(file: &FileRef, files: &dyn ImmutableFiles) -> Option<Bytes> {
+fn map(file: &FileRef, files: &dyn ImmutableFiles) -> Result<Option<Bytes>, StorageError> {
     match files.map(file, &[(0, file.bytes)]) {
-        Ok(mut parts) => parts.pop(),
+        Ok(mut parts) => Ok(parts.pop()),
+        Err(error) if error.obstacle().is_some() => Err(error),
         Err(error) => {
             tracing::error!(
                 file = file.name,
                 %error,
                 "a file of raw events cannot be read: searches in its time range fail on this node"
             );
-            None
+            Ok(None)
         }
     }
 }
@@ -316,7 +324,8 @@ fn finish(
         to_ms: stretches.iter().map(|stretch| stretch.to_ms).max().unwrap_or(i64::MIN),
         file,
     };
-    let content = map(&entry.file, files);
+    // The snapshot must not replace events that can be read by a file that cannot.
+    let content = files.map(&entry.file, &[(0, entry.file.bytes)])?.pop();
     kept.push(RawFile::new(entry, content));
     Ok(())
 }

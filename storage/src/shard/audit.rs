@@ -170,7 +170,12 @@ fn attempt(
         Ok(((files, count), manifest)) => {
             (Ok(files), manifest, read_log(copy, ahead, from, to, Some(count), should_stop)?)
         }
+        Err(error) if error.obstacle().is_some() => return Err(error.into()),
         Err(error) => (Err(error), None, read_log(copy, Vec::new(), None, to, None, should_stop)?),
+    };
+    let log = match log {
+        Err(error) if error.obstacle().is_some() => return Err(error.into()),
+        log => log,
     };
     // The log is purged only once the snapshot that covers it is durable. Files that are held are
     // deleted only if the replica was closed.

@@ -373,7 +373,7 @@ impl ShardState {
             requests: RecentRequests::load(&manifest.answers),
             changes: ChangeFeed::load(&manifest.changes, files)?,
             windows: WindowStore::load(&manifest.windows, window_settings(&settings), files)?,
-            raw: RawStore::load(&manifest.raw, files, manifest.log_time_ms),
+            raw: RawStore::load(&manifest.raw, files, manifest.log_time_ms)?,
             journeys: manifest
                 .journeys
                 .as_ref()

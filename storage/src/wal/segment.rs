@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::LogEntry;
 use super::format::{self, Kind, NO_GROUP, Place, RecordHead, SEGMENT_HEADER_BYTES};
-use super::room::RoomWaiter;
+use super::obstacles::Waiter;
 use crate::StorageError;
 use crate::disk::{Disk, DiskFile, temporary_name};
 
@@ -50,7 +50,7 @@ pub(super) fn create(
     dir: &Path,
     segment: u64,
     checkpoint: &[u8],
-    room: &mut RoomWaiter,
+    waiter: &mut Waiter,
 ) -> Result<OpenSegment, StorageError> {
     let path = path(dir, segment);
     let temporary = temporary_name(&path);
@@ -58,12 +58,12 @@ pub(super) fn create(
     let place = Place { segment, offset: SEGMENT_HEADER_BYTES as u32 };
     format::encode(&mut bytes, place, &checkpoint_head(place.offset), &[], checkpoint);
     let mut make = || {
-        let mut file = room.retry(|| disk.create(&temporary))?;
-        room.retry(|| file.append(&bytes))?;
+        let mut file = waiter.retry(|| disk.create(&temporary))?;
+        waiter.retry(|| file.append(&bytes))?;
         file.sync()?;
-        room.retry(|| disk.rename(&temporary, &path))?;
-        disk.sync_dir(dir)?;
-        room.retry(|| newest::mark(disk, dir, segment))?;
+        waiter.retry(|| disk.rename(&temporary, &path))?;
+        waiter.retry(|| disk.sync_dir(dir))?;
+        waiter.retry(|| newest::mark(disk, dir, segment))?;
         Ok(file)
     };
     let file = make().map_err(|e| StorageError::io("make", &path, e))?;

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
 use super::format::{NO_GROUP, Place};
+use super::obstacles::CurrentObstacle;
 use super::stats::{GroupStats, Pin, WalStats};
 use super::{Done, GroupState, LogEntry, WalOptions, segment};
 use crate::StorageError;
@@ -60,8 +61,8 @@ pub(super) struct Shared {
     /// When the writer began its current work, in microseconds of the monotonic clock plus one; 0
     /// while it is idle.
     at_work_since: AtomicU64,
-    /// See [`super::Wal::waits_for_room`].
-    pub waits_for_room: Arc<AtomicBool>,
+    /// See [`super::Wal::obstacle`].
+    pub obstacle: Arc<CurrentObstacle>,
     work: Condvar,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -85,8 +86,8 @@ struct State {
     /// from the files.
     is_lost: bool,
     is_closing: bool,
-    /// See [`super::Wal::stop_waiting_for_room`].
-    fails_without_room: bool,
+    /// See [`super::Wal::stop_waiting`].
+    gives_up_waiting: bool,
     /// Number of requests expected for the next batch: those in the last batch, plus those that
     /// arrived while it was written.
     expected: usize,
@@ -146,7 +147,7 @@ impl Shared {
             state: Mutex::new(state),
             held_bytes: AtomicU64::new(0),
             at_work_since: AtomicU64::new(0),
-            waits_for_room: Arc::default(),
+            obstacle: Arc::default(),
             work: Condvar::new(),
             disk,
             dir,
@@ -245,19 +246,19 @@ impl Shared {
         state.is_gathering = false;
     }
 
-    /// Waits before a write is repeated on a full disk. Returns `false`, without delay, if the
+    /// Waits before a write is repeated at an obstacle. Returns `false`, without delay, if the
     /// writer has to give up instead.
-    pub fn pause_for_room(&self, time: Duration) -> bool {
+    pub fn pause_for_retry(&self, time: Duration) -> bool {
         let may_wait = |state: &mut State| {
-            !state.fails_without_room && !state.is_closing && state.poisoned.is_none()
+            !state.gives_up_waiting && !state.is_closing && state.poisoned.is_none()
         };
         let mut state = self.state.lock();
         self.work.wait_while_for(&mut state, may_wait, time);
         may_wait(&mut state)
     }
 
-    pub fn stop_waiting_for_room(&self) {
-        self.state.lock().fails_without_room = true;
+    pub fn stop_waiting(&self) {
+        self.state.lock().gives_up_waiting = true;
         self.work.notify_all();
     }
 
@@ -386,7 +387,7 @@ impl Shared {
         let mut state = self.state.lock();
         (state.poisoned, state.is_lost, state.is_closing) = (None, false, false);
         (state.expected, state.is_gathering) = (0, false);
-        self.waits_for_room.store(false, Ordering::Relaxed);
+        self.obstacle.replace(None);
         self.end_work();
     }
 

@@ -2,8 +2,8 @@
 //! content of each group.
 
 mod damage;
-mod full_disk;
 mod golden;
+mod obstacles;
 mod oracle;
 #[cfg(target_os = "linux")]
 mod page_cache;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::format::{self, Kind, NO_INDEX, Place, RecordHead, record_bytes};
+use super::obstacles::Waiter;
 use super::on_disk::GroupOnDisk;
-use super::room::RoomWaiter;
 use super::segment::{self, OpenSegment, checkpoint};
 use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
@@ -44,7 +44,7 @@ pub(super) struct ClosedSegment {
 /// The writer of a log. There is exactly one, and its owner has to run it.
 pub struct WalWriter {
     pub(super) shared: Arc<Shared>,
-    pub(super) room: RoomWaiter,
+    pub(super) waiter: Waiter,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     dir: PathBuf,
@@ -91,13 +91,13 @@ impl WalWriter {
     /// Creates the writer and a new segment.
     pub(super) fn new(parts: WriterParts) -> Result<Self, StorageError> {
         let WriterParts { shared, disk, clock, dir, options, groups, closed, number } = parts;
-        let mut room = RoomWaiter::new(shared.waits_for_room.clone());
+        let mut waiter = Waiter::new(shared.obstacle.clone());
         let checkpoint = checkpoint::encode(groups.iter());
-        let open = segment::create(disk.as_ref(), &dir, number, &checkpoint, &mut room)?;
+        let open = segment::create(disk.as_ref(), &dir, number, &checkpoint, &mut waiter)?;
         let end = open.len;
         let mut writer = Self {
             shared,
-            room,
+            waiter,
             disk,
             clock,
             dir,
@@ -325,7 +325,7 @@ impl WalWriter {
             &self.dir,
             self.number + 1,
             &checkpoint::encode(self.groups.iter()),
-            &mut self.room,
+            &mut self.waiter,
         )?;
         self.closed.push_back(ClosedSegment {
             number: self.number,
@@ -350,7 +350,7 @@ impl WalWriter {
                 true => file.append(records),
                 false => file.append_cold(records),
             };
-            self.room.retry(append).map_err(|e| {
+            self.waiter.retry(append).map_err(|e| {
                 StorageError::io("append to", segment::path(&self.dir, self.number), e)
             })?;
             self.open.len = self.end;
@@ -456,9 +456,11 @@ impl WalWriter {
             }
             for segment in self.closed.drain(..dead) {
                 let path = segment::path(&self.dir, segment.number);
-                self.disk.remove(&path).map_err(|e| StorageError::io("remove", &path, e))?;
-                self.disk
-                    .sync_dir(&self.dir)
+                self.waiter
+                    .retry(|| self.disk.remove(&path))
+                    .map_err(|e| StorageError::io("remove", &path, e))?;
+                self.waiter
+                    .retry(|| self.disk.sync_dir(&self.dir))
                     .map_err(|e| StorageError::io("sync", &self.dir, e))?;
                 removed += 1;
             }

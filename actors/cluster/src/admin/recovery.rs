@@ -164,15 +164,16 @@ impl Cluster {
     /// Asks these members for their logs.
     async fn survivors(&self, members: &[u64]) -> Result<Survivors, AdminError> {
         let asked = members.iter().map(|&member| async move {
-            if member == self.me() {
-                return Ok((member, self.last_logs()));
-            }
-            let answer = self.ask(member, Ask::LastLogs, REQUEST_TIMEOUT).await;
-            let logs = answer.and_then(|bytes| messages::from_bytes(&bytes).map_err(|e| e.detail));
+            let logs = if member == self.me() {
+                self.last_logs()
+            } else {
+                let answer = self.ask(member, Ask::LastLogs, REQUEST_TIMEOUT).await;
+                answer.and_then(|bytes| messages::from_bytes(&bytes).map_err(|e| e.detail))
+            };
             logs.map(|logs| (member, logs)).map_err(|why| {
                 AdminError(format!(
-                    "node {} is up but does not report what data it has ({why}): try again, and \
-                     stop it if it hangs",
+                    "node {} is up but does not report what data it has ({why}): remove the cause \
+                     and try again. Stop it only if it hangs, because its data is then left out",
                     self.name_of(member)
                 ))
             })
@@ -181,19 +182,23 @@ impl Cluster {
     }
 
     /// Last log entries of all groups that have a log or a stopped replica here.
-    pub(crate) fn last_logs(&self) -> Vec<LastLog> {
-        let last = |group: ShardId| {
+    ///
+    /// # Errors
+    /// One cannot be read at the moment. Leaving it out might let a shorter log win.
+    pub(crate) fn last_logs(&self) -> Result<Vec<LastLog>, String> {
+        let mut logs = Vec::new();
+        for group in (0..self.local().count()).map(ShardId).chain([META]) {
             let (stopped, voters) = (self.local().why_stopped(group), self.voters_of(group));
-            let (term, index) = match stopped {
+            let last = match stopped {
                 // So that older builds prefer any other replica, too.
-                Some(_) => (0, 0),
-                None => {
-                    self.local().last_of(group).map(|last| (last.leader_id.term, last.index))?
-                }
+                Some(_) => Some((0, 0)),
+                None => self.local().last_of(group)?.map(|last| (last.leader_id.term, last.index)),
             };
-            Some(LastLog { group: group.0, term, index, voters, stopped })
-        };
-        (0..self.local().count()).map(ShardId).chain([META]).filter_map(last).collect()
+            if let Some((term, index)) = last {
+                logs.push(LastLog { group: group.0, term, index, voters, stopped });
+            }
+        }
+        Ok(logs)
     }
 
     /// Decides what happens to a shard without a majority, and what this node's copy lacks.
@@ -245,10 +250,10 @@ impl Cluster {
         let changing = tokio::time::timeout(BUSY_TIME_MAX, self.local().lock_replicas()).await;
         let refused = |why: &str| AdminError(format!("nothing was changed: {why}"));
         // A write that waits for the disk would take effect later, whoever is back by then.
+        self.local().log_works().map_err(|why| refused(&why))?;
         if !self.local().has_room_for(0) {
             return Err(refused("this node's disk is full; free some space first"));
         }
-        self.local().log_works().map_err(|why| refused(&why))?;
         let _changing =
             changing.map_err(|_| refused("this node is opening or closing replicas; try again"))?;
         // Before asking the others, so that of two nodes at least one notices the other.

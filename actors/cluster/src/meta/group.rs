@@ -13,7 +13,7 @@ use openraft::network::RaftNetworkFactory;
 use openraft::{ChangeMembers, Raft, ServerState, SnapshotPolicy};
 use parking_lot::RwLock;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_replica::local::LOG_WAITS_FOR_ROOM;
+use tallymesh_replica::local::log_waits;
 use tallymesh_replica::raft::peers::{ReplicaChannel, Voter};
 use tallymesh_replica::raft::{
     Alone, Blocking, DurableIndex, LogEnd, LogStore, Peer, RaftReplica, ShardRaft, StopReason,
@@ -385,9 +385,9 @@ impl MetaGroup {
             // The command would never be applied and would only grow the log.
             return Err(ReplicatorError::Stopped(why));
         }
-        if self.wal.waits_for_room() {
+        if let Some(obstacle) = self.wal.obstacle() {
             // Otherwise the command would take effect long after its sender has given up.
-            return Err(ReplicatorError::Stopped(LOG_WAITS_FOR_ROOM.to_owned()));
+            return Err(ReplicatorError::Stopped(log_waits(obstacle)));
         }
         let command = match encode(command) {
             Ok(command) => command,

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use tallymesh_storage::disk::{Disk, replace_file};
+use tallymesh_storage::disk::{Disk, replace_file, unless_missing};
 
 /// The file in the data directory that has the notice.
 const FILE: &str = "removed.txt";
@@ -18,8 +18,13 @@ pub struct Removal {
 impl Removal {
     pub fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
         let (path, notice) = (data_dir.join(FILE), OnceLock::new());
-        if let Ok(text) = disk.read(&path) {
-            let text = String::from_utf8_lossy(&text);
+        if disk.exists(&path)
+            && let Some(read) = unless_missing(disk.read(&path)).transpose()
+        {
+            let text = match read {
+                Ok(text) => String::from_utf8_lossy(&text).into_owned(),
+                Err(error) => format!("this node was removed, and cannot read why: {error}"),
+            };
             log(notice.get_or_init(|| format!("{text} (as recorded in {})", path.display())));
         }
         Self { disk, path, notice }

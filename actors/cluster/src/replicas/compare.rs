@@ -16,11 +16,21 @@ pub struct ReplicaChecksums {
     pub whole: Option<Mark>,
 }
 
-/// Replicas with different checksums at the same log position.
+/// How it is known that a replica is wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evidence {
+    /// Checksums differ at this log position.
+    Checksum { index: u64 },
+    /// Files on its disk are damaged, but its state is correct.
+    DamagedFiles,
+    /// Only files of raw events are damaged. Those are verified whenever they are read.
+    DamagedRaw,
+}
+
+/// Replicas of a shard that are not equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// The log position.
-    pub index: u64,
+    pub evidence: Evidence,
     /// Members that agree with a majority of the voters. Empty if there is no such majority, in
     /// which case it is unknown which copies are wrong.
     pub right: BTreeSet<u64>,
@@ -41,9 +51,12 @@ impl Difference {
     /// Whether the difference is resolved: the wrong replicas have since agreed with a majority, or
     /// are no longer `members` of the group.
     pub fn is_over(&self, equal: &BTreeMap<u64, u64>, members: &BTreeSet<u64>) -> bool {
-        self.odd
-            .intersection(members)
-            .all(|member| equal.get(member).is_some_and(|index| *index >= self.index))
+        let agrees = |member| match self.evidence {
+            Evidence::Checksum { index } => equal.get(member).is_some_and(|at| *at >= index),
+            // Checksums do not show these, so only a repair resolves them.
+            Evidence::DamagedFiles | Evidence::DamagedRaw => false,
+        };
+        self.odd.intersection(members).all(agrees)
     }
 }
 
@@ -88,8 +101,11 @@ fn compare_at(marks: impl Iterator<Item = (u64, Mark)>, voters: &BTreeSet<u64>) 
             continue;
         }
         let all: BTreeSet<u64> = by_hash.values().flatten().copied().collect();
-        let difference =
-            Difference { index, odd: all.difference(&right).copied().collect(), right };
+        let difference = Difference {
+            evidence: Evidence::Checksum { index },
+            odd: all.difference(&right).copied().collect(),
+            right,
+        };
         if !difference.right.is_empty() {
             return Verdict::Differ(difference);
         }
@@ -121,7 +137,7 @@ mod tests {
 
     fn differ(index: u64, right: &[u64], odd: &[u64]) -> Verdict {
         Verdict::Differ(Difference {
-            index,
+            evidence: Evidence::Checksum { index },
             right: right.iter().copied().collect(),
             odd: odd.iter().copied().collect(),
         })

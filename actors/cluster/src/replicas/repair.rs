@@ -20,7 +20,7 @@ use tallymesh_replica::raft::{Blocking, Group, RaftReplica};
 use tallymesh_supervision::Context;
 use tokio::task::JoinSet;
 
-use super::compare::{Difference, ReplicaChecksums, Verdict, compare};
+use super::compare::{Difference, Evidence, ReplicaChecksums, Verdict, compare};
 use crate::Cluster;
 use crate::messages::Ask;
 use crate::meta::group::voters::has_quorum;
@@ -37,12 +37,6 @@ const REPAIR_BACKOFF_DOUBLINGS_MAX: u32 = 8;
 const FETCHES_MAX: usize = 3;
 /// After this long without a repair, the backoff is reset to its minimum.
 const HEALTHY_AFTER: Duration = Duration::from_secs(6 * 3_600);
-
-/// Used in place of a log position when files on disk are damaged but the state is correct. Only a
-/// repair resolves such a difference; equal checksums do not.
-const DAMAGED: u64 = u64::MAX;
-/// Like [`DAMAGED`], if only raw events are. Those are verified whenever they are read.
-const RAW_DAMAGED: u64 = DAMAGED - 1;
 
 /// Repair attempts by shard: how many, and when the last one ended.
 #[derive(Default)]
@@ -106,7 +100,7 @@ async fn note_raw_damage(cluster: &Cluster, searches: &mut Attempts) {
         let failed = replica.shared().try_read().map(|read| read.state.raw_failed_below());
         if failed == Some(None) {
             // The file may have expired, or another replica may have moved its events to Parquet.
-            cluster.forget_damage(shard, &[RAW_DAMAGED]);
+            cluster.forget_damage(shard, &[Evidence::DamagedRaw]);
         }
         let Some(below) = failed.flatten().filter(|_| searches.may_begin(shard, cluster.now()))
         else {
@@ -114,7 +108,7 @@ async fn note_raw_damage(cluster: &Cluster, searches: &mut Attempts) {
         };
         let intact = cluster.intact_replicas(shard, below).await;
         searches.ended(shard, cluster.now());
-        cluster.forget_damage(shard, &[RAW_DAMAGED]);
+        cluster.forget_damage(shard, &[Evidence::DamagedRaw]);
         if intact.is_empty() {
             tracing::error!(
                 %shard,
@@ -122,7 +116,7 @@ async fn note_raw_damage(cluster: &Cluster, searches: &mut Attempts) {
                  all of its own: see `tallymesh lake repair`"
             );
         }
-        cluster.rebuild_from(shard, intact, RAW_DAMAGED);
+        cluster.rebuild_from(shard, intact, Evidence::DamagedRaw);
     }
 }
 
@@ -224,7 +218,7 @@ async fn repair_replica(
     };
     match repaired {
         Ok(()) => {
-            cluster.forget_damage(shard, &[DAMAGED, RAW_DAMAGED]);
+            cluster.forget_damage(shard, &[Evidence::DamagedFiles, Evidence::DamagedRaw]);
             tracing::info!(%shard, "rebuilt this node's replica of a shard");
         }
         Err(error) => {
@@ -245,18 +239,18 @@ impl Cluster {
     /// Records that this node has damaged files of a shard, so that its replica is rebuilt from
     /// another one.
     pub fn note_damage(&self, shard: ShardId) {
-        self.forget_damage(shard, &[RAW_DAMAGED]);
-        self.rebuild_from(shard, self.other_replicas(shard), DAMAGED);
+        self.forget_damage(shard, &[Evidence::DamagedRaw]);
+        self.rebuild_from(shard, self.other_replicas(shard), Evidence::DamagedFiles);
     }
 
-    fn forget_damage(&self, shard: ShardId, kinds: &[u64]) {
+    fn forget_damage(&self, shard: ShardId, kinds: &[Evidence]) {
         self.inner
             .unequal
             .write()
-            .retain(|of, known| *of != shard || !kinds.contains(&known.index));
+            .retain(|of, known| *of != shard || !kinds.contains(&known.evidence));
     }
 
-    fn rebuild_from(&self, shard: ShardId, right: BTreeSet<u64>, kind: u64) {
+    fn rebuild_from(&self, shard: ShardId, right: BTreeSet<u64>, evidence: Evidence) {
         let odd = BTreeSet::from([self.inner.me]);
         let mut unequal = self.inner.unequal.write();
         if !right.is_empty() && !unequal.contains_key(&shard) {
@@ -264,7 +258,7 @@ impl Cluster {
                 %shard,
                 "this node has damaged files of a shard: rebuilding its replica"
             );
-            unequal.insert(shard, Difference { index: kind, right, odd });
+            unequal.insert(shard, Difference { evidence, right, odd });
         }
     }
 
@@ -281,7 +275,12 @@ impl Cluster {
     /// counts correctly, and counting matters more than history.
     pub(crate) fn is_unfit_to_lead(&self, shard: ShardId) -> bool {
         self.has_diverged(shard, self.inner.me)
-            && self.inner.unequal.read().get(&shard).is_some_and(|its| its.index != RAW_DAMAGED)
+            && self
+                .inner
+                .unequal
+                .read()
+                .get(&shard)
+                .is_some_and(|its| its.evidence != Evidence::DamagedRaw)
     }
 
     /// Returns the checksums of the local replicas. Busy replicas are left out until the next
@@ -365,14 +364,14 @@ impl Cluster {
             Verdict::Differ(difference) => {
                 let known = self.inner.unequal.write().insert(shard, difference.clone());
                 if known.is_none_or(|known| known.odd != difference.odd) {
-                    let (nodes, index) =
-                        (node_names(difference.odd.iter().copied()), difference.index);
+                    let (nodes, evidence) =
+                        (node_names(difference.odd.iter().copied()), difference.evidence);
                     let outcome = if difference.right.is_empty() {
                         "no majority agrees, so nothing is repaired"
                     } else {
                         "a majority agrees, and the others are rebuilt"
                     };
-                    tracing::error!(%shard, nodes, index, outcome, "replicas of the shard differ");
+                    tracing::error!(%shard, nodes, ?evidence, outcome, "replicas differ");
                 }
             }
         }
@@ -393,7 +392,8 @@ impl Cluster {
             .ok_or_else(|| failed("there is no such replica here"))?;
         tokio::time::timeout(wait, save_now(&*replica))
             .await
-            .map_err(|_| failed("the snapshot was not written in time"))?;
+            .map_err(|_| failed("the snapshot was not written in time"))?
+            .map_err(|why| failed(&why))?;
         let (loans, now) = (self.inner.loans.clone(), self.now());
         let lent = tokio::task::spawn_blocking(move || loans.lend(shard, now)).await;
         lent.ok().flatten().ok_or_else(|| failed("there is no snapshot"))

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_storage::Obstacle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::replicas::Slot;
-use super::{ClusterContext, LOG_WAITS_FOR_ROOM, LocalShards};
+use super::{ClusterContext, LocalShards, log_waits};
 use crate::append::{AppendError, AppendOutcome, OVERLOAD_WAIT_MAX, SentPart};
 use crate::backoff::Backoff;
 use crate::shard::{QueuePermit, Shard};
@@ -23,10 +24,10 @@ type Outcome = Result<AppendOutcome, AppendError>;
 /// log, or the reason why the shard does not accept it.
 pub type Reservation = Result<(Arc<Shard>, QueuePermit), AppendError>;
 
-/// The error while the log waits for room. After it, the sender tries whichever node leads the
+/// The error while the log waits. After it, the sender tries whichever node leads the
 /// shard next.
-fn disk_is_full(shard: ShardId) -> AppendError {
-    AppendError::Unreachable { shard, detail: LOG_WAITS_FOR_ROOM.to_owned() }
+fn blocked(shard: ShardId, obstacle: Obstacle) -> AppendError {
+    AppendError::Unreachable { shard, detail: log_waits(obstacle) }
 }
 
 impl LocalShards {
@@ -146,7 +147,9 @@ impl LocalShards {
             Some(Slot::Running(replica)) if !cluster.may_append(&replica.shard) => {
                 Err(AppendError::NotLeader { shard, leader: None })
             }
-            Some(Slot::Running(_)) if self.inner.log.waits_for_room() => Err(disk_is_full(shard)),
+            Some(Slot::Running(_)) if let Some(obstacle) = self.inner.log.obstacle() => {
+                Err(blocked(shard, obstacle))
+            }
             Some(Slot::Running(replica)) => {
                 let log = self.inner.log_space.admit(bytes)?;
                 replica.shard.reserve(bytes, log).map(|permit| (replica.shard, permit))
@@ -182,7 +185,9 @@ impl LocalShards {
                         detail: "it is led by another node now".to_owned(),
                     });
                 }
-                Err(_) if self.inner.log.waits_for_room() => return Err(disk_is_full(id)),
+                Err(_) if let Some(obstacle) = self.inner.log.obstacle() => {
+                    return Err(blocked(id, obstacle));
+                }
                 Err(_) => {}
             }
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_protocol::hash::named_shards;
-use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::Wal;
+use tallymesh_storage::{Obstacle, StorageError};
 
 use super::LocalShards;
 use crate::shard::Shard;
@@ -18,12 +18,14 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 /// snapshot might take the space that the log needs, and the events are safe in the log.
 pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
 
-/// What clients and operators are told while [`Wal::waits_for_room`].
-pub const LOG_WAITS_FOR_ROOM: &str = "the node's disk is full, or its quota is used up: writes \
-                                      continue by themselves once there is room";
+/// What clients and operators are told while there is a [`Wal::obstacle`].
+pub fn log_waits(obstacle: Obstacle) -> String {
+    let until = if obstacle == Obstacle::DiskFull { "there is room" } else { "that changes" };
+    format!("{obstacle}: writes continue by themselves once {until}")
+}
 
 /// Returns how long the current write to the log has taken, if that is long enough for the disk to
-/// count as hung. A write that waits for room counts, too.
+/// count as hung. A write that waits at an obstacle counts, too.
 pub fn disk_hangs_for(log: &Wal, now: Duration) -> Option<Duration> {
     Some(log.at_work_for(now)).filter(|time| *time >= DISK_TIME_MAX)
 }
@@ -50,8 +52,8 @@ impl LocalShards {
         if let Some(reason) = self.log_stats().poisoned {
             return Err(format!("the log stopped, and needs a restart of the node: {reason}"));
         }
-        if self.inner.log.waits_for_room() {
-            return Err(LOG_WAITS_FOR_ROOM.to_owned());
+        if let Some(obstacle) = self.inner.log.obstacle() {
+            return Err(log_waits(obstacle));
         }
         match disk_hangs_for(&self.inner.log, self.inner.options.clock.monotonic()) {
             Some(time) => Err(format!(
@@ -66,7 +68,7 @@ impl LocalShards {
     /// moved to files: a log entry that does not fit holds up all shards until there is room.
     pub fn has_room_for(&self, bytes: u64) -> bool {
         // The free space does not show a quota.
-        if self.inner.log.waits_for_room() {
+        if self.inner.log.obstacle().is_some() {
             return false;
         }
         let options = &self.inner.options;
@@ -76,18 +78,22 @@ impl LocalShards {
             .map_or(true, |space| space.free_bytes >= SAVE_FREE_BYTES_MIN.saturating_add(bytes))
     }
 
-    /// Names the shards whose snapshots do not fit on the disk, as text for operators. Their events
-    /// are only in the log, which accepts more until it is full.
-    pub fn without_room(&self) -> Option<String> {
-        let lacking =
-            |shard: &Arc<Shard>| Some((shard.parts.id.0, shard.parts.snapshots.lacks_room()?));
-        let (shards, why): (Vec<u16>, Vec<String>) =
-            self.running().iter().filter_map(lacking).unzip();
-        let why = why.into_iter().next()?;
+    /// Names the shards whose snapshots cannot be written, as text for operators. Their events are
+    /// only in the log, which accepts more until it is full.
+    pub fn postponed_snapshots(&self) -> Option<String> {
+        let postponed =
+            |shard: &Arc<Shard>| Some((shard.parts.id.0, shard.parts.snapshots.obstacle()?));
+        let (shards, why): (Vec<_>, Vec<_>) = self.running().iter().filter_map(postponed).unzip();
+        let ((obstacle, why), shards) = (why.into_iter().next()?, named_shards(&shards));
+        let what = match obstacle {
+            Obstacle::DiskFull => format!(
+                "the disk has no room for snapshots of {shards}: make room, and they are written"
+            ),
+            other => format!("{other}: snapshots of {shards} are written once that changes"),
+        };
         Some(format!(
-            "the disk has no room for snapshots of {}: make room, and they are written. Until \
-             then events are in the log alone, and are refused once that is full ({why})",
-            named_shards(&shards)
+            "{what}. Until then events are in the log alone, and are refused once that is full \
+             ({why})"
         ))
     }
 

@@ -39,16 +39,21 @@ pub struct RemovedReplicas {
     pub failures: u64,
 }
 
-/// Writes a snapshot with everything that the replica has applied by now. Never returns if the
-/// replica ends first.
-pub async fn save_now(replica: &dyn Replicator) {
+/// Writes a snapshot with everything that the replica has applied by now.
+///
+/// # Errors
+/// The replica has stopped first.
+pub async fn save_now(replica: &dyn Replicator) -> Result<(), String> {
     let mut written = replica.wait_for_snapshot();
     loop {
         // A snapshot that is already being written may lack the newest entries, and the request is
         // ignored until it is finished.
         replica.trigger_snapshot();
         if tokio::time::timeout(TRIGGER_INTERVAL, &mut written).await.is_ok() {
-            return;
+            return Ok(());
+        }
+        if let Some(why) = replica.status().stopped {
+            return Err(why);
         }
     }
 }
@@ -175,9 +180,19 @@ impl LocalShards {
         is_elsewhere.then(|| ClosedReplica::of(&self.inner.log, shard).ok()).flatten()
     }
 
-    /// Returns the id of this node's last log entry for a Raft group.
-    pub fn last_of(&self, group: ShardId) -> Option<LogId> {
-        LogEnd::new(&self.inner.log, group).last().ok().flatten()
+    /// Returns the id of this node's last log entry for a Raft group. `None` if it has no usable
+    /// log.
+    ///
+    /// # Errors
+    /// An obstacle hides what this node has of the group.
+    pub fn last_of(&self, group: ShardId) -> Result<Option<LogId>, String> {
+        if let Some(why) = self.slot(group).and_then(|slot| slot.stop()?.obstacle()) {
+            return Err(why);
+        }
+        match LogEnd::new(&self.inner.log, group).last() {
+            Err(error) if error.obstacle().is_some() => Err(error.to_string()),
+            last => Ok(last.ok().flatten()),
+        }
     }
 
     /// Number of events that the replica on this node has counted, and its newest log time. `None`

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_storage::buffers;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::wal::Wal;
+use tallymesh_storage::{Obstacle, buffers};
 use tallymesh_supervision::{Context, Supervisor};
 
 use super::health::SAVE_FREE_BYTES_MIN;
@@ -124,7 +124,7 @@ impl Maintenance {
         if std::mem::replace(&mut self.disk_hangs, hangs_for.is_some()) != hangs_for.is_some() {
             match hangs_for {
                 // The log's writer has reported that.
-                Some(_) if self.wal.waits_for_room() => {}
+                Some(_) if self.wal.obstacle().is_some() => {}
                 Some(time) => tracing::error!(
                     seconds = time.as_secs(),
                     dir = %self.dir.display(),
@@ -167,19 +167,25 @@ impl Maintenance {
                 .iter()
                 .find(|g| g.group == shard.parts.id.0)
                 .map_or(0, |g| g.live_bytes);
+            // On a full disk, each attempt takes space from the log.
+            let obstacle = shard.parts.snapshots.obstacle();
+            let is_owed = obstacle.is_some_and(|(obstacle, _)| obstacle != Obstacle::DiskFull);
             LogUsage {
                 shard: shard.parts.id,
                 live_bytes,
                 is_behind: status.applied_index > status.snapshot_index,
                 has_unsaved_events: has_room && shard.has_unsaved_events(),
-                frees_space: has_room && (shard.makes_room() || shard.has_replaced_files()),
+                is_due: has_room && (is_owed || shard.makes_room() || shard.has_replaced_files()),
                 is_deferred: shard.parts.snapshots.is_deferred(),
                 snapshot_index: status.snapshot_index,
                 pins_oldest: pins.iter().any(|p| p.group == shard.parts.id.0),
             }
         };
-        let usages: Vec<LogUsage> =
-            running.iter().filter(|shard| shard.parts.snapshots.may_fit()).map(usage_of).collect();
+        let usages: Vec<LogUsage> = running
+            .iter()
+            .filter(|shard| shard.parts.snapshots.is_worth_trying())
+            .map(usage_of)
+            .collect();
         self.scheduler.is_disk_tight = free_bytes < CATCH_UP_FREE_BYTES_MIN + stats.held_bytes;
         for id in self.scheduler.plan(now, stats.held_bytes, &usages) {
             if let Some(shard) = running.iter().find(|s| s.parts.id == id) {

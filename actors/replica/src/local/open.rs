@@ -105,7 +105,7 @@ impl LocalShards {
     ) -> Result<ShardParts, StopReason> {
         let id = stop.shard();
         let open = async {
-            let open = self.recover(id, self.open_files(id, None).await?, member, &stop).await?;
+            let open = self.recover(id, None, member, &stop).await?;
             let (shared, snapshots) = (open.state.shared(), open.state.snapshots());
             // A node alone reads what it writes, and an older build cannot join it.
             snapshots.follow_formats(Arc::new(|_| true));
@@ -162,8 +162,7 @@ impl LocalShards {
         let id = stop.shard();
         let ReplicaContext { member, run, channel, clock, all_read } = context;
         let open = async {
-            let open =
-                self.recover(id, self.open_files(id, Some(run)).await?, member, &stop).await?;
+            let open = self.recover(id, Some(run), member, &stop).await?;
             let (shared, snapshots) = (open.state.shared(), open.state.snapshots());
             snapshots.follow_formats(all_read);
             let networks = PeerNetworks::new(channel.clone(), id);
@@ -183,7 +182,7 @@ impl LocalShards {
     }
 
     fn not_opened(&self, stop: StopReason, why: &str) -> StopReason {
-        match self.inner.log.waits_for_room() {
+        match self.inner.log.obstacle().is_some() {
             true => stop.set_temporary(&why),
             false => stop.set_damaged(&why),
         }
@@ -215,23 +214,28 @@ impl LocalShards {
         &self,
         id: ShardId,
         run: Option<u64>,
-    ) -> Result<ShardFiles, String> {
+    ) -> Result<ShardFiles, StorageError> {
         let (disk, dir) = (self.options().disk.clone(), self.options().shard_dir(id));
         let open = move || match run {
             Some(run) => ShardFiles::open_for(disk, dir, run),
             None => ShardFiles::open(disk, dir),
         };
-        self.options().blocking.run(open).await?.map_err(|e| e.to_string())
+        self.options().blocking.run(open).await.map_err(StorageError::Invalid)?
     }
 
     async fn recover(
         &self,
         id: ShardId,
-        files: ShardFiles,
+        run: Option<u64>,
         node: u64,
         stop: &StopReason,
     ) -> Result<OpenReplica, String> {
         let LocalOptions { clock, blocking, .. } = self.options();
+        let failed = |error: StorageError| {
+            stop.set_if_obstacle(&error);
+            error.to_string()
+        };
+        let files = self.open_files(id, run).await.map_err(failed)?;
         let purged = self.inner.log.state(id.0).map_err(|e| e.to_string())?.purged;
         let (durable, durable_index) = DurableIndex::new(None);
         let open = OpenState {
@@ -246,9 +250,9 @@ impl LocalShards {
             purged.map_or(Ok(()), |(index, _)| check_reaches(&open.files, index))?;
             StateMachine::open(open)
         };
-        let state = blocking.run(load).await?.map_err(|e| e.to_string())?;
+        let state = blocking.run(load).await?.map_err(failed)?;
         let log = LogStore::open(self.inner.log.clone(), id, durable_index, stop.clone())
-            .map_err(|e| e.to_string())?;
+            .map_err(failed)?;
         Ok(OpenReplica { node, shard: id, log, state, stop: stop.clone() })
     }
 }

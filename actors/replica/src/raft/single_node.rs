@@ -213,7 +213,7 @@ impl Inner {
             return;
         }
         let Ok(snapshot) = self.state.clone().build_snapshot().await else { return };
-        // If the disk had no space, this is still the previous snapshot.
+        // If it was postponed, this is still the previous snapshot.
         let Some(last) = snapshot.meta.last_log_id.filter(|last| last.index > *self.saved.borrow())
         else {
             return;

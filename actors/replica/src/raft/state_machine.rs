@@ -16,7 +16,7 @@ use tallymesh_protocol::log_format::FORMAT_LISTS;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::shard::{ApplyError, ShardOptions, ShardState};
-use tallymesh_storage::{StorageError, fail_point};
+use tallymesh_storage::{Obstacle, StorageError, fail_point};
 use tokio::sync::watch;
 
 use super::blocking::Blocking;
@@ -87,8 +87,8 @@ pub struct Snapshots {
     durable: watch::Sender<Option<u64>>,
     current: Mutex<Option<Snapshot<ShardRaft>>>,
     gauges: Mutex<SnapshotGauges>,
-    /// Set if the newest state is not in a snapshot because the disk had no space for one.
-    out_of_space: Mutex<Option<OutOfSpace>>,
+    /// Set from a failed snapshot until the next one that succeeds.
+    postponed: Mutex<Option<Postponed>>,
     /// Whether the replica is open; once it is closed, its directory must not be changed. Locked
     /// while a snapshot is built or installed, so that an older one never replaces a newer one.
     is_open: tokio::sync::Mutex<bool>,
@@ -104,8 +104,9 @@ pub struct Deferral {
     _shared: Arc<()>,
 }
 
-/// A snapshot did not fit on the disk. The replica continues, and its log is kept.
-struct OutOfSpace {
+/// A snapshot could not be written. The replica continues, and its log is kept.
+struct Postponed {
+    obstacle: Obstacle,
     why: String,
     /// Free space after the incomplete snapshot was deleted.
     free_bytes: u64,
@@ -115,41 +116,39 @@ struct OutOfSpace {
 
 /// After this time, another snapshot is tried even without more free space, because it may be
 /// smaller by now.
-const RETRY_AFTER: Duration = Duration::from_secs(600);
+const RETRY_FULL_AFTER: Duration = Duration::from_secs(600);
+/// Pause after any other obstacle. Only trying shows whether it is gone.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 impl Snapshots {
-    /// Returns a message for operators if the newest state is not in a snapshot because the disk
-    /// had no space for one.
-    pub fn lacks_room(&self) -> Option<String> {
-        self.out_of_space.lock().as_ref().map(|out_of_space| out_of_space.why.clone())
+    /// What has kept the last snapshot from being written, with the error for operators.
+    pub fn obstacle(&self) -> Option<(Obstacle, String)> {
+        self.postponed.lock().as_ref().map(|last| (last.obstacle, last.why.clone()))
     }
 
     /// Whether another snapshot is worth trying. A snapshot that does not fit takes up space that
     /// the log needs while it is being written.
-    pub fn may_fit(&self) -> bool {
-        let out_of_space = self.out_of_space.lock();
-        let Some(OutOfSpace { free_bytes, at, .. }) = &*out_of_space else { return true };
-        self.files.free_bytes().is_none_or(|free| free > *free_bytes)
-            || self.clock.monotonic().saturating_sub(*at) >= RETRY_AFTER
+    pub fn is_worth_trying(&self) -> bool {
+        let postponed = self.postponed.lock();
+        let Some(Postponed { obstacle, free_bytes, at, .. }) = &*postponed else { return true };
+        let waited = self.clock.monotonic().saturating_sub(*at);
+        if *obstacle != Obstacle::DiskFull {
+            return waited >= RETRY_AFTER;
+        }
+        self.files.free_bytes().is_none_or(|free| free > *free_bytes) || waited >= RETRY_FULL_AFTER
     }
 
     /// Handles a failed snapshot by returning the previous one, which stays the newest. Logs the
     /// error the first time.
-    fn keep_last_snapshot(&self, error: &StorageError) -> Snapshot<ShardRaft> {
+    fn postpone(&self, obstacle: Obstacle, error: &StorageError) -> Snapshot<ShardRaft> {
         let (why, free_bytes) = (error.to_string(), self.files.free_bytes().unwrap_or_default());
-        if self
-            .out_of_space
-            .lock()
-            .replace(OutOfSpace { why, free_bytes, at: self.clock.monotonic() })
-            .is_none()
-        {
-            let shard = self.stop.shard();
+        let postponed = Postponed { obstacle, why, free_bytes, at: self.clock.monotonic() };
+        if self.postponed.lock().replace(postponed).is_none() {
             tracing::error!(
-                %shard,
+                shard = %self.stop.shard(),
                 %error,
                 free_bytes,
-                "no disk space for a snapshot: the shard keeps its log, and retries when there is \
-                 more space"
+                "a snapshot is postponed, and the shard keeps its log, because {obstacle}"
             );
         }
         self.current
@@ -309,7 +308,7 @@ impl StateMachine {
             durable,
             current: Mutex::new(current),
             gauges,
-            out_of_space: Mutex::default(),
+            postponed: Mutex::default(),
             is_open,
             daily_checksum: DailyChecksum::default(),
             deferrals: Arc::default(),
@@ -496,7 +495,7 @@ impl StateMachine {
     ) -> Snapshot<ShardRaft> {
         let snapshot = describe(position, ShardSnapshot { manifest });
         *self.snapshots.current.lock() = Some(snapshot.clone());
-        *self.snapshots.out_of_space.lock() = None;
+        *self.snapshots.postponed.lock() = None;
         *self.snapshots.gauges.lock() =
             SnapshotGauges { finished_wall_ms: Some(self.snapshots.clock.wall_ms()), ..gauges };
         self.snapshots.durable.send_replace(position.last_log_id.map(|id| id.index));
@@ -559,10 +558,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
         snapshot: Box<ShardSnapshot>,
     ) -> Result<(), RaftStorageError> {
         self.install(meta, *snapshot).await.map_err(|error| {
-            match error.lacks_room() {
-                true => self.snapshots.stop.set_temporary(&error),
-                false => self.snapshots.stop.set_by_storage(&error),
-            }
+            self.snapshots.stop.set_by_storage(&error);
             self.snapshots.wake_purge();
             StorageIOError::write_snapshot(Some(meta.signature()), openraft::AnyError::new(&error))
                 .into()
@@ -580,10 +576,11 @@ impl RaftSnapshotBuilder<ShardRaft> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<ShardRaft>, RaftStorageError> {
         let built = self.build().await;
         if let Err(error) = &built
-            && error.lacks_room()
+            && let Some(obstacle) = error.obstacle()
+            && !self.snapshots.files.is_poisoned()
         {
             // An error would end the Raft group. Returning the previous snapshot changes nothing.
-            return Ok(self.snapshots.keep_last_snapshot(error));
+            return Ok(self.snapshots.postpone(obstacle, error));
         }
         built.map_err(|error| {
             self.snapshots.stop.set_by_storage(&error);

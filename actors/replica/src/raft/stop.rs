@@ -40,13 +40,22 @@ struct Stopped {
     is_own: bool,
     /// Whether its files are at fault, so that a snapshot of another replica may mend it.
     is_damaged: bool,
+    met_obstacle: bool,
     at: Instant,
 }
 
 impl Stopped {
     fn new(why: &dyn Display, may_restart: bool) -> Self {
         let (why, at) = (why.to_string(), Instant::now());
-        Self { why, may_restart, entry: None, is_own: true, is_damaged: false, at }
+        Self {
+            why,
+            may_restart,
+            entry: None,
+            is_own: true,
+            is_damaged: false,
+            met_obstacle: false,
+            at,
+        }
     }
 }
 
@@ -111,14 +120,22 @@ impl StopReason {
         self.note(Stopped { is_damaged: true, ..Stopped::new(error, false) });
     }
 
-    /// Stops the replica until the next attempt: the disk has no space, but the data is intact.
+    /// Stops the replica until the next attempt: it met an obstacle, but its data is intact.
     pub fn set_temporary(&self, error: &dyn Display) {
-        self.note(Stopped::new(error, true));
+        self.note(Stopped { met_obstacle: true, ..Stopped::new(error, true) });
     }
 
-    /// Like [`Self::set`]. But if only the log's writer was lost, the replica may restart, because
-    /// the files are as intact as after a crash.
+    /// Calls [`Self::set_temporary`] if the error is an obstacle. Later reasons are then ignored.
+    pub fn set_if_obstacle(&self, error: &StorageError) {
+        if error.obstacle().is_some() {
+            self.set_temporary(error);
+        }
+    }
+
+    /// Like [`Self::set`]. But after an obstacle, or if only the log's writer was lost, the replica
+    /// may restart, because the files are as intact as after a crash.
     pub fn set_by_storage(&self, error: &StorageError) {
+        self.set_if_obstacle(error);
         let has_lost_writer = matches!(error, StorageError::WriterLost);
         self.note(Stopped {
             is_own: !has_lost_writer,
@@ -185,6 +202,11 @@ impl StopReason {
     /// Whether the replica has stopped and may be opened again.
     pub fn may_restart(&self) -> bool {
         self.stopped.get().is_some_and(|stopped| stopped.may_restart)
+    }
+
+    /// Why the replica has stopped, if that was an obstacle.
+    pub fn obstacle(&self) -> Option<String> {
+        self.stopped.get().filter(|stopped| stopped.met_obstacle).map(|it| it.why.clone())
     }
 
     /// Whether the replica has stopped because its files cannot be read.

@@ -72,7 +72,7 @@ impl ShardRouter {
             let (member, manifest) = cluster.snapshot_there(shard).await?;
             return Ok(CapturedShard { shard, manifest, source: Source::There(member) });
         };
-        save_now(&*replica).await;
+        save_now(&*replica).await?;
         let files = running.parts.snapshots.files().clone();
         let held = self
             .local()

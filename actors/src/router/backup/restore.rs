@@ -145,8 +145,8 @@ impl Restoring {
     pub fn begin(options: NodeOptions, backup: &str) -> Result<Self, StartError> {
         let (disk, dir) = (options.disk.clone(), options.data_dir.clone());
         let before = previous_attempt(&options, backup)?;
-        disk.create_dir_all(&dir).map_err(|e| StorageError::io("create", &dir, e))?;
         let lock = DirLock::acquire(&dir)?;
+        disk.create_dir_all(&dir).map_err(|e| StorageError::io("create", &dir, e))?;
         let note = match before {
             Some(note) => {
                 for name in LAST_FILES.into_iter().filter(|name| disk.exists(&dir.join(name))) {

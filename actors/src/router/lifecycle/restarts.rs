@@ -33,7 +33,7 @@ impl ShardRouter {
             // Shards can only be reopened after a new writer has read the log again.
             return;
         }
-        if local.log().waits_for_room() {
+        if local.log().obstacle().is_some() {
             // Opening a replica writes to the log, and a replica that times out stays stopped.
             return;
         }

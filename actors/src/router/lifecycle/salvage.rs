@@ -168,7 +168,7 @@ impl Salvage {
         let LocalOptions { disk, clock, .. } = &self.options;
         let opened = Wal::open(disk.clone(), clock.clone(), dir, WalOptions::default())?;
         let (wal, _writer) = (opened.wal, WalThread::spawn(opened.writer)?);
-        wal.stop_waiting_for_room();
+        wal.stop_waiting();
         let recovery = self.recovery(clock.wall_ms(), commands).map_err(StartError::Invalid)?;
         let shards = (0..).zip(&self.shards).map(|(at, of)| (ShardId(at), &of.log, Vec::new()));
         for (group, log, commands) in shards.chain([(META, &self.metadata, recovery)]) {

@@ -21,7 +21,7 @@ impl ShardRouter {
     /// requests, and forwards them to the new leaders. This is the first step of a shutdown.
     pub async fn leave(&self) {
         // All later steps may wait for the log.
-        self.local().log().stop_waiting_for_room();
+        self.local().log().stop_waiting();
         let Some(cluster) = self.cluster() else { return };
         cluster.leave();
         let until = Instant::now() + LEAVE_TIME_MAX;

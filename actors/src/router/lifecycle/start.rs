@@ -188,7 +188,7 @@ async fn open_cluster_of_one(
     let shards: Vec<Result<ShardParts, StopReason>> = join_all(opening).await;
     let running: Vec<&ShardParts> =
         shards.iter().filter_map(|opened| opened.as_ref().ok()).collect();
-    let agreed = match check_clock(options, &running) {
+    let agreed = match check_no_obstacle(&shards).and_then(|()| check_clock(options, &running)) {
         Ok(()) => apply_agreed(options, &meta, &running).await,
         Err(error) => Err(error),
     };
@@ -202,6 +202,14 @@ async fn open_cluster_of_one(
     };
     shards.into_iter().for_each(|opened| local.register(opened));
     Ok((cluster.cluster_id, meta, agreed))
+}
+
+/// A shard that met an obstacle would open later by itself, without a check of the clock.
+fn check_no_obstacle(shards: &[Result<ShardParts, StopReason>]) -> Result<(), StartError> {
+    let error = |stop: &StopReason| {
+        Some(StartError::Shard { shard: stop.shard(), detail: stop.obstacle()? })
+    };
+    shards.iter().find_map(|opened| error(opened.as_ref().err()?)).map_or(Ok(()), Err)
 }
 
 /// Starts a node of a cluster. Waits until it is a member.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tallymesh_cluster::messages::Ask;
-use tallymesh_cluster::replicas::compare::Verdict;
+use tallymesh_cluster::replicas::compare::{Evidence, Verdict};
 use tallymesh_cluster::services::audits::{AuditOrder, AuditQueue, AuditState};
 use tallymesh_cluster::{Cluster, Route};
 use tallymesh_protocol::hash::ShardId;
@@ -97,12 +97,13 @@ impl ShardRouter {
                 )
             };
             add_layer(&mut found.layers, layer);
-            if let Verdict::Differ(difference) = verdict {
+            if let Verdict::Differ(difference) = verdict
+                && let Evidence::Checksum { index } = difference.evidence
+            {
                 let advice = if difference.right.is_empty() { UNCLEAR } else { HEALED };
                 let what = format!(
-                    "it has another result than the other copies after entry {} of the log, or an \
-                     earlier one",
-                    difference.index
+                    "it has another result than the other copies after entry {index} of the log, \
+                     or an earlier one"
                 );
                 let of_all = Difference::of_all(Layer::Replicas, what, advice);
                 found.differences.push(Difference {
@@ -171,7 +172,14 @@ mod tests {
     fn third_replica_is_waited_for_when_two_disagree() {
         let silent_at = |right: &[u64], odd: &[u64]| {
             let [right, odd] = [right, odd].map(|members| members.iter().copied().collect());
-            silent(&Verdict::Differ(Difference { index: 7, right, odd }), &[1, 2, 3].into())
+            silent(
+                &Verdict::Differ(Difference {
+                    evidence: Evidence::Checksum { index: 7 },
+                    right,
+                    odd,
+                }),
+                &[1, 2, 3].into(),
+            )
         };
         assert_eq!(silent_at(&[], &[1, 3]), [2].into());
         assert_eq!(silent_at(&[], &[1, 2, 3]), [].into());

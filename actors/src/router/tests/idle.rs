@@ -71,7 +71,7 @@ fn snapshot_without_disk_space_is_reported_and_written_later() {
         assert!(
             status.stopped.is_none()
                 && status.snapshot_index == before
-                && !shard.parts.snapshots.may_fit(),
+                && !shard.parts.snapshots.is_worth_trying(),
             "{status:?}"
         );
         assert!(
@@ -80,7 +80,7 @@ fn snapshot_without_disk_space_is_reported_and_written_later() {
         );
         assert_eq!(counts(&router).await, BTreeMap::from([(0, 100), (1, 0)]));
         disk.set_capacity(None);
-        assert!(shard.parts.snapshots.may_fit());
+        assert!(shard.parts.snapshots.is_worth_trying());
         shard.parts.replica.trigger_snapshot();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(

@@ -186,7 +186,7 @@ async fn replica_with_damaged_files_is_rebuilt_even_without_a_majority() {
     let (damaged, local) = (&nodes[0].1, nodes[0].1.local());
     {
         let _closed = local.lock_replicas().await;
-        save_now(&*damaged.replica(SHARD).expect("a replica")).await;
+        save_now(&*damaged.replica(SHARD).expect("a replica")).await.expect("saves");
         local.close_replica(SHARD).await;
         for file in std::fs::read_dir(local.options().shard_dir(SHARD)).expect("a directory") {
             let path = file.expect("a file").path();
@@ -240,7 +240,7 @@ async fn rebuild_keeps_the_files_of_the_sender_and_the_log_of_the_receiver() {
         assert!(event < 100, "each snapshot deleted files of the one before");
         older.push(newest());
         append(event).await;
-        save_now(&*replica).await;
+        save_now(&*replica).await.expect("saves");
         let newest = newest();
         let is_kept = older.iter().any(|named| {
             named.iter().any(|file| !newest.contains(file))

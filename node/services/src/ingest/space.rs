@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_replica::local::LOG_WAITS_FOR_ROOM;
+use tallymesh_replica::local::log_waits;
+use tallymesh_storage::Obstacle;
 use tallymesh_storage::disk::{Disk, Space};
 use tallymesh_storage::space::{SpaceMode, SpaceThresholds, SpaceWatch};
 use tallymesh_storage::wal::Wal;
@@ -74,8 +75,8 @@ impl SpaceGate {
     pub fn admit(&self) -> Result<(), Problem> {
         self.measure();
         // The free space does not show a quota.
-        if self.log.waits_for_room() {
-            return Err(Problem::new(ErrorCode::DiskFull, LOG_WAITS_FOR_ROOM)
+        if self.log.obstacle() == Some(Obstacle::DiskFull) {
+            return Err(Problem::new(ErrorCode::DiskFull, log_waits(Obstacle::DiskFull))
                 .retry_after_ms(RETRY_AFTER_DISK_MS));
         }
         if !self.is_read_only() {

@@ -12,12 +12,22 @@ pub(super) struct Faults {
     /// Whether syncs report success without writing.
     pub lies: bool,
     pub lacks_descriptors: bool,
+    pub denies_removals: bool,
+    /// Number of files that are opened before one fails to.
+    pub opens_left: Option<u64>,
     pub capacity_bytes: Option<u64>,
 }
 
 impl Faults {
     pub fn check(&self) -> io::Result<()> {
         if self.is_cut { Err(power_cut()) } else { Ok(()) }
+    }
+
+    /// Called by each operation that takes a file descriptor on a real disk.
+    pub fn open(&mut self) -> io::Result<()> {
+        let fails = self.lacks_descriptors || self.opens_left == Some(0);
+        self.opens_left = self.opens_left.and_then(|left| left.checked_sub(1));
+        if fails { Err(rustix::io::Errno::MFILE.into()) } else { Ok(()) }
     }
 
     pub fn reach(&mut self, changes: u64) -> bool {

@@ -97,9 +97,17 @@ pub(super) struct BlockFile {
 }
 
 impl BlockFile {
-    pub fn open(entry: BlockFileRef, files: &dyn ImmutableFiles) -> Self {
-        let content = files.map(&entry.file, &[(0, entry.file.bytes)]);
-        let content = content.ok().filter(|_| !entry.is_outdated);
+    /// # Errors
+    /// An [`crate::Obstacle`].
+    pub fn open(entry: BlockFileRef, files: &dyn ImmutableFiles) -> Result<Self, StorageError> {
+        match files.map(&entry.file, &[(0, entry.file.bytes)]) {
+            Err(error) if error.obstacle().is_some() => Err(error),
+            content => Ok(Self::of(entry, content.ok())),
+        }
+    }
+
+    fn of(entry: BlockFileRef, content: Option<Vec<Bytes>>) -> Self {
+        let content = content.filter(|_| !entry.is_outdated);
         let blocks = content.and_then(|mut parts| blocks_in(&parts.pop()?));
         if blocks.is_none() {
             tracing::error!(
@@ -129,7 +137,8 @@ impl BlockFile {
             is_outdated: false,
         };
         // The snapshot must not replace rows that can be read by a file that cannot.
-        let written = Self::open(entry, files);
+        let content = files.map(&entry.file, &[(0, entry.file.bytes)])?;
+        let written = Self::of(entry, Some(content));
         if written.blocks.is_none() {
             return Err(StorageError::damaged(&written.entry.file.name, 0, "it cannot be read"));
         }

@@ -119,8 +119,8 @@ impl JourneyStore {
             received: Vec::new(),
             files: blocks
                 .iter()
-                .map(|entry| BlockFile::open(entry.clone(), files).into())
-                .collect(),
+                .map(|entry| BlockFile::open(entry.clone(), files).map(Arc::new))
+                .collect::<Result<_, _>>()?,
             saved_kinds: Some(SavedKinds(tables, kinds.clone())),
             saved_outbox: None,
             saved_compactions: head.compactions,

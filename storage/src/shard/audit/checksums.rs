@@ -33,6 +33,7 @@ pub(super) fn verify(
         match files.read(file) {
             Ok(_) if history.contains(file.name.as_str()) => {}
             Ok(_) => (items, bytes) = (items + 1, bytes + file.bytes),
+            Err(error) if error.obstacle().is_some() => return Err(error.into()),
             Err(error) => failed.push((file.name.as_str(), error)),
         }
     }

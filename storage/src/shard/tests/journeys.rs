@@ -5,6 +5,7 @@ mod cases;
 mod fleet;
 mod golden;
 mod links;
+mod obstacles;
 mod oracle;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

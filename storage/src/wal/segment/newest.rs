@@ -19,8 +19,9 @@ fn marked(name: &str) -> Option<u64> {
 /// Moves the marker to a segment.
 pub(super) fn mark(disk: &dyn Disk, dir: &Path, segment: u64) -> io::Result<()> {
     let path = dir.join(format!("{PREFIX}{segment}"));
-    match disk.list(dir)?.iter().find(|name| marked(name).is_some()) {
-        _ if disk.exists(&path) => Ok(()),
+    let names = disk.list(dir)?;
+    match names.iter().find(|name| marked(name).is_some()) {
+        _ if names.iter().any(|name| path.ends_with(name)) => Ok(()),
         Some(older) => disk.rename(&dir.join(older), &path),
         None => disk.create(&path).map(drop),
     }

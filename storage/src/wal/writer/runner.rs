@@ -14,7 +14,7 @@ use crate::wal::shared::{Shared, Work};
 const GATHER_TIME_MAX: Duration = Duration::from_micros(800);
 
 /// Interval at which a write is repeated while the disk is full.
-const ROOM_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The thread `wal`. Closing or dropping it refuses new requests, finishes the queued ones, marks
 /// the log as synced and ends the thread. If the disk is full then, the queued requests fail.
@@ -78,7 +78,7 @@ impl Drop for LoseOnUnwind {
 fn run(mut writer: WalWriter) {
     let _guard = LoseOnUnwind(writer.shared.clone());
     let shared = writer.shared.clone();
-    writer.room.pause = Some(Box::new(move || shared.pause_for_room(ROOM_RETRY_INTERVAL)));
+    writer.waiter.pause = Some(Box::new(move || shared.pause_for_retry(RETRY_INTERVAL)));
     loop {
         match writer.wait() {
             Work::Queued => {

@@ -277,7 +277,7 @@ impl MetaMachine {
     }
 
     fn failed(&self, error: &StorageError) -> RaftStorageError {
-        match error.lacks_room() {
+        match error.obstacle().is_some() {
             // The previous snapshot is intact, and the leader sends the new one again.
             true => self.stop.set_temporary(error),
             false => self.stop.set(error),
@@ -388,11 +388,11 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
         // goes back.
         let saved = self.save(file).await;
         if let Err(error) = &saved
-            && error.lacks_room()
+            && error.obstacle().is_some()
         {
             tracing::warn!(
                 %error,
-                "the disk is too full for a metadata snapshot: the log keeps the entries until a \
+                "a metadata snapshot cannot be written now: the log keeps the entries until a \
                  retry succeeds"
             );
             drop(save_lock);

@@ -70,7 +70,7 @@ impl LocalShards {
         let directory = tokio::time::timeout(DIRECTORY_TIME_MAX, self.lock_directory(shard)).await;
         let directory = Arc::new(directory.ok().flatten().ok_or("its directory is in use")?);
         self.close_stopped(shard, &stop).await;
-        let files = self.open_files(shard, None).await?;
+        let files = self.open_files(shard, None).await.map_err(|e| e.to_string())?;
         let own_files = self.options().disk.list(files.dir()).map_err(|e| e.to_string())?;
         let rebuild = Rebuild { shard, manifest, files, directory, own_files };
         self.prepare_log(&rebuild).await.map_err(|e| e.to_string())?;

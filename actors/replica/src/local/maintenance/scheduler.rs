@@ -72,9 +72,9 @@ pub struct LogUsage {
     pub is_behind: bool,
     /// Whether there are events that the last snapshot does not include.
     pub has_unsaved_events: bool,
-    /// Whether a new snapshot would free disk space, because the last one refers to files that are
-    /// no longer needed.
-    pub frees_space: bool,
+    /// Whether a snapshot is due however short the log is: the last one was postponed, or refers
+    /// to files that are no longer needed.
+    pub is_due: bool,
     /// Whether the shard should only write a snapshot if the log is over its limit.
     pub is_deferred: bool,
     pub snapshot_index: u64,
@@ -150,7 +150,7 @@ impl SnapshotScheduler {
             let too_much = unsaved > self.log_bytes_max / 8 * ALL_SHARDS_EIGHTHS;
             unsaved -= if too_much { h.live_bytes } else { 0 };
             over || too_much
-                || h.frees_space
+                || h.is_due
                 || is_old(&h.shard)
                 || h.live_bytes > self.log_bytes_max / ONE_SHARD_SHARE
         });
@@ -177,7 +177,7 @@ mod tests {
             live_bytes,
             is_behind: live_bytes > 0,
             has_unsaved_events: false,
-            frees_space: false,
+            is_due: false,
             is_deferred: false,
             snapshot_index: 0,
             pins_oldest,
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn deleted_windows_free_their_disk_space_at_once() {
-        let evicted = LogUsage { frees_space: true, ..usage(1, 1, false) };
+        let evicted = LogUsage { is_due: true, ..usage(1, 1, false) };
         assert_eq!(
             SnapshotScheduler::new(MAX).plan(at(0), 2, &[usage(0, 1, true), evicted]),
             [ShardId(1)]
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_being_rebuilt_keeps_its_log_until_that_is_too_large() {
-        let rebuilt = [LogUsage { frees_space: true, is_deferred: true, ..usage(0, MAX, true) }];
+        let rebuilt = [LogUsage { is_due: true, is_deferred: true, ..usage(0, MAX, true) }];
         let mut scheduler = SnapshotScheduler::new(MAX);
         assert!(scheduler.plan(at(0), MAX, &rebuilt).is_empty());
         assert_eq!(scheduler.plan(at(1), MAX + 1, &rebuilt), [ShardId(0)]);

@@ -102,14 +102,18 @@ impl LogStore {
             is_alone: false,
         };
         if let Some((_, last)) = state.entries {
-            store.last = store.id_at(last)?;
-            let entry = store.wal.read(shard.0, last..last + 1)?;
-            let committed = entry.first().map_or(0, |entry| codec::decode_committed(&entry.meta));
-            // 0 means that the entry does not record a committed index.
-            store.committed =
-                if committed == 0 { None } else { store.id_at(committed.min(last))? };
+            store.read_end(last).inspect_err(|error| store.stop.set_if_obstacle(error))?;
         }
         Ok(store)
+    }
+
+    fn read_end(&mut self, last: u64) -> Result<(), StorageError> {
+        self.last = self.id_at(last)?;
+        let entry = self.wal.read(self.shard.0, last..last + 1)?;
+        let committed = entry.first().map_or(0, |entry| codec::decode_committed(&entry.meta));
+        // 0 means that the entry does not record a committed index.
+        self.committed = if committed == 0 { None } else { self.id_at(committed.min(last))? };
+        Ok(())
     }
 
     /// Opens the log again, with its current content.

@@ -7,6 +7,7 @@ use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use tallymesh_replica::local::log_dir;
 use tallymesh_replica::shard::ShardParts;
+use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::Wal;
 
 use super::cluster_file::ClusterFile;
@@ -44,7 +45,11 @@ pub fn check_shape(options: &NodeOptions) -> Result<(), StartError> {
         )));
     }
     let log_dir = log_dir(&options.data_dir);
-    let is_there = options.disk.list(&log_dir).is_ok_and(|names| Wal::has_segments(&names));
+    let is_there = match options.disk.list(&log_dir) {
+        Ok(names) => Wal::has_segments(&names),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
+        Err(error) => return Err(StorageError::io("list", log_dir, error).into()),
+    };
     if !is_there {
         // A new, empty log would look like a new cluster that has lost its acknowledged events.
         return Err(StartError::Invalid(format!(

@@ -28,7 +28,7 @@ async fn with_events() -> tempfile::TempDir {
 async fn save(router: &ShardRouter, shard: u16) {
     let replica = router.local().running()[usize::from(shard)].parts.replica.clone();
     let last = replica.status().last_log_index;
-    save_now(&*replica).await;
+    save_now(&*replica).await.expect("saves");
     let purged = || router.local().log().state(shard).expect("a log").purged.map(|mark| mark.0);
     cluster::until("the log is purged", || purged() >= Some(last)).await;
 }

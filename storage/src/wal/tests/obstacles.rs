@@ -1,11 +1,11 @@
-//! A full disk: the writer waits for room, and gives up only when the log is shut down.
+//! A full disk, or too many open files: the writer waits, and gives up only at shutdown.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::oracle::Oracle;
 use super::*;
-use crate::wal::room::RoomWaiter;
+use crate::wal::obstacles::Waiter;
 
 fn leave_room(disk: &SimDisk, bytes: u64) {
     let used: usize = disk.files().values().map(Vec::len).sum();
@@ -24,15 +24,15 @@ fn writes_continue_wherever_the_disk_was_full() {
         leave_room(&disk, 0);
         let (full, wal, count) = (disk.clone(), opened.wal.clone(), in_new_segment.clone());
         // Room comes in such small steps that most writes fail several times.
-        opened.writer.room.pause = Some(Box::new(move || {
-            assert!(wal.waits_for_room());
+        opened.writer.waiter.pause = Some(Box::new(move || {
+            assert!(wal.obstacle().is_some());
             let is_new = full.files().keys().any(|path| path.extension() == Some("tmp".as_ref()));
             count.fetch_add(u64::from(is_new), Ordering::Relaxed);
             leave_room(&full, 37 + seed * 11);
             true
         }));
         assert!(oracle.run(&mut opened, seed, 60), "seed {seed}");
-        assert!(!opened.wal.waits_for_room());
+        assert!(opened.wal.obstacle().is_none());
         disk.set_capacity(None);
         disk.crash(PowerCut { unsynced: Unsynced::Drop, seed });
         let reopened = try_open_with(&disk, options).unwrap();
@@ -49,7 +49,7 @@ fn a_power_cut_while_the_writer_waits_loses_no_acked_entry() {
         let mut opened = open(&disk);
         leave_room(&disk, 0);
         let (full, mut pauses) = (disk.clone(), 0..seed);
-        opened.writer.room.pause = Some(Box::new(move || {
+        opened.writer.waiter.pause = Some(Box::new(move || {
             leave_room(&full, 97);
             pauses.next().is_some()
         }));
@@ -66,12 +66,33 @@ fn a_power_cut_while_the_writer_waits_loses_no_acked_entry() {
 }
 
 #[test]
-fn only_a_lack_of_room_is_waited_for() {
+fn writes_and_purges_continue_whichever_file_did_not_open() {
+    let attempt = |nth| {
+        let disk = SimDisk::new();
+        let mut opened = open(&disk);
+        let wal = opened.wal.clone();
+        let is_named = move || wal.obstacle() == Some(Obstacle::Descriptors);
+        opened.writer.waiter.pause = Some(Box::new(is_named));
+        disk.with_failed_open(nth, || {
+            (1..=8).for_each(|index| opened.append_now(1, entries(index, index, 900)).unwrap());
+            opened.now(|wal, done| wal.purge(1, 6, Bytes::new(), done)).unwrap();
+            opened.append_now(1, entries(9, 9, 900)).unwrap();
+        })?;
+        assert!(opened.wal.stats().segments_removed > 0);
+        disk.crash(PowerCut { unsynced: Unsynced::Drop, seed: nth });
+        assert_eq!(open(&disk).wal.read(1, 7..10).unwrap(), entries(7, 9, 900));
+        Some(())
+    };
+    assert!((0..).map_while(attempt).count() > 6);
+}
+
+#[test]
+fn only_obstacles_are_waited_for() {
     use io::ErrorKind::{Other, QuotaExceeded, StorageFull};
-    let mut room = RoomWaiter::new(Arc::default());
-    room.pause = Some(Box::new(|| true));
+    let mut waiter = Waiter::new(Arc::default());
+    waiter.pause = Some(Box::new(|| true));
     let mut attempts = [Err(StorageFull), Err(QuotaExceeded), Err(Other), Ok(())].into_iter();
-    let outcome = room.retry(|| attempts.next().unwrap().map_err(io::Error::from));
+    let outcome = waiter.retry(|| attempts.next().unwrap().map_err(io::Error::from));
     assert_eq!(outcome.unwrap_err().kind(), Other);
 }
 
@@ -83,7 +104,7 @@ fn waiting(disk: &SimDisk) -> (Wal, WalThread, Outcome) {
     let (wal, thread) = (opened.wal, WalThread::spawn(opened.writer).unwrap());
     let (done, outcome) = told();
     wal.append(1, entries(2, 2, 100), done);
-    while !wal.waits_for_room() {
+    while wal.obstacle().is_none() {
         assert!(outcome.try_recv().is_err(), "it neither fails nor succeeds");
         std::thread::yield_now();
     }
@@ -96,7 +117,7 @@ fn the_thread_continues_by_itself_when_there_is_room() {
     let (wal, _thread, outcome) = waiting(&disk);
     disk.set_capacity(None);
     outcome.recv().unwrap().unwrap();
-    assert!(!wal.waits_for_room());
+    assert!(wal.obstacle().is_none());
     assert_eq!(wal.read_back(1, 0..9, usize::MAX).unwrap(), entries(1, 2, 100));
 }
 
@@ -107,7 +128,7 @@ fn a_sync_that_fails_after_the_wait_is_final() {
     disk.fail_next_sync();
     disk.set_capacity(None);
     assert!(matches!(outcome.recv().unwrap(), Err(StorageError::Poisoned(_))));
-    assert!(wal.stats().poisoned.is_some() && !wal.waits_for_room());
+    assert!(wal.stats().poisoned.is_some() && wal.obstacle().is_none());
 }
 
 #[test]
@@ -117,7 +138,7 @@ fn shutdown_ends_the_wait() {
         let (wal, mut thread, outcome) = waiting(&disk);
         match closes {
             true => thread.close(),
-            false => wal.stop_waiting_for_room(),
+            false => wal.stop_waiting(),
         }
         assert!(matches!(outcome.recv().unwrap(), Err(StorageError::Poisoned(_))));
         thread.close();

@@ -1,0 +1,91 @@
+//! A replica that cannot open its files for a while is neither damaged nor empty.
+
+use tallymesh_storage::clock::SystemClock;
+use tallymesh_storage::disk::SimDisk;
+
+use super::cluster::{alone, until};
+use super::*;
+use crate::router::lifecycle::start;
+
+const SHARD: ShardId = ShardId(0);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_reopens_after_an_obstacle_and_no_recovery_gives_it_up() {
+    let disk = SimDisk::new();
+    let options =
+        options(Arc::new(disk.clone()), Arc::new(SystemClock::new()), Path::new("/data"), 1);
+    let (waiting, _) = watch::channel(String::new());
+    let router = start::start_cluster(options, alone(), None, &waiting).await.expect("starts");
+    let cluster = router.cluster().cloned().expect("a cluster");
+    until("it is ready", || router.is_ready()).await;
+    assert!(router.append(vec![(SHARD, batch(0..100))], TIMEOUT).await[0].is_ok());
+
+    disk.lack_descriptors(true);
+    cluster.replica(SHARD).expect("a replica").raft().shutdown().await.expect("ends");
+    until("it says why", || router.troubles().concat().contains("Too many open files")).await;
+    assert!(!router.local().needs_rebuild(SHARD));
+    let refusal = cluster.plan_recovery().await.map(drop).expect_err("there is no plan");
+    assert!(refusal.0.contains("Too many open files"), "{}", refusal.0);
+
+    disk.lack_descriptors(false);
+    until("it leads", || cluster.replica(SHARD).is_some_and(|it| it.leadership().leads)).await;
+    assert_eq!(counts(&router).await, BTreeMap::from([(0, 100)]));
+    router.shutdown().await;
+}
+
+#[test]
+fn single_node_does_not_start_without_a_shard_that_met_an_obstacle() {
+    let disk = SimDisk::new();
+    let start_on = async |disk: &SimDisk| {
+        let clock = Arc::new(VirtualClock { start: Instant::now() });
+        let options = options(Arc::new(disk.clone()), clock, Path::new("/data"), 1);
+        start::start(options, Blocking::Inline, None).await
+    };
+    run(async {
+        let router = start_on(&disk).await.expect("starts");
+        assert!(router.append(vec![(SHARD, batch(0..100))], TIMEOUT).await[0].is_ok());
+        tallymesh_replica::local::save_now(&*router.local().running()[0].parts.replica)
+            .await
+            .expect("saves");
+        assert!(router.append(vec![(SHARD, batch(100..200))], TIMEOUT).await[0].is_ok());
+        router.shutdown().await;
+    });
+    let check = async |router: ShardRouter| {
+        assert_eq!(router.status()[0].stopped, None);
+        assert_eq!(counts(&router).await, BTreeMap::from([(0, 200)]));
+        router.shutdown().await;
+    };
+    let attempt = |nth| {
+        let disk = disk.fork();
+        let first_start = async {
+            match start_on(&disk).await {
+                Ok(router) => check(router).await,
+                Err(error) => assert!(error.to_string().contains("Too many open"), "{error}"),
+            }
+        };
+        disk.with_failed_open(nth, || run(first_start))?;
+        run(async { check(start_on(&disk).await.expect("starts")).await });
+        Some(())
+    };
+    assert!((0..).map_while(attempt).count() > 20);
+}
+
+#[test]
+fn backup_of_a_shard_continues_with_its_reopened_replica() {
+    run(async {
+        let (disk, clock) = (SimDisk::new(), Arc::new(VirtualClock { start: Instant::now() }));
+        let options = options(Arc::new(disk.clone()), clock, Path::new("/data"), 1);
+        let router = start::start(options, Blocking::Inline, None).await.expect("starts");
+        assert!(router.append(vec![(SHARD, batch(0..100))], TIMEOUT).await[0].is_ok());
+        router.capture_shard(SHARD, TIMEOUT).await.expect("saves");
+        assert!(router.append(vec![(SHARD, batch(100..200))], TIMEOUT).await[0].is_ok());
+        disk.deny_removals(true);
+        let mend = async {
+            until("it stops", || router.status()[0].stopped.is_some()).await;
+            disk.deny_removals(false);
+        };
+        tokio::join!(router.capture_shard(SHARD, TIMEOUT), mend).0.expect("saves");
+        assert_eq!(counts(&router).await, BTreeMap::from([(0, 200)]));
+        router.shutdown().await;
+    });
+}
