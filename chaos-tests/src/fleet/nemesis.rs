@@ -38,6 +38,9 @@ const OPERATOR_LOOK: Duration = Duration::from_millis(100);
 const HEAD_START: Duration = Duration::from_millis(300);
 /// Interval at which a full disk is filled up again, because the node deletes files.
 const FILL_EVERY: Duration = Duration::from_millis(500);
+/// How long a node has no file descriptors, and has them again, in turn, in milliseconds. Short
+/// spells begin in the middle of a snapshot, and long ones make the log wait.
+const SPELLS_MS: [u64; 9] = [3, 20, 1, 8, 150, 2, 40, 5, 700];
 const CUT: LinkState = LinkState { cut: true, delay: Duration::ZERO, loss: 0.0 };
 const SLOW: LinkState = LinkState { cut: false, delay: Duration::from_millis(30), loss: 0.05 };
 
@@ -199,6 +202,7 @@ fn victims(load: &Load, step: &Step) -> BTreeSet<usize> {
             .unwrap_or(step.target)]),
         Kind::Kill
         | Kind::DiskFull
+        | Kind::OutOfFiles
         | Kind::Isolate
         | Kind::OneWay
         | Kind::Restart
@@ -305,6 +309,7 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
             store.proxy.begin(trouble, step.lasts);
         }
         Kind::DiskFull => fill_disk(load, step).await?,
+        Kind::OutOfFiles => deny_files(load, step).await?,
         Kind::Restart | Kind::Rolling | Kind::Upgrade => {
             for &victim in victims {
                 fleet.terminate(victim).await?;
@@ -337,6 +342,21 @@ async fn fill_disk(load: &Load, step: &Step) -> Result<()> {
     }
     // Nothing else is done: the node has to recover without a restart.
     disk.free()
+}
+
+/// Takes a node's file descriptors away and gives them back, for as long as the fault lasts.
+async fn deny_files(load: &Load, step: &Step) -> Result<()> {
+    let (node, end) = (&load.fleet.nodes[step.target], Instant::now() + step.lasts);
+    for (spell_ms, is_denied) in
+        SPELLS_MS.into_iter().cycle().zip([true, false].into_iter().cycle())
+    {
+        // An older build may not recover.
+        node.deny_files(is_denied && !node.is_old()).await?;
+        if !load.pause(Duration::from_millis(spell_ms)).await || Instant::now() >= end {
+            break;
+        }
+    }
+    node.deny_files(false).await
 }
 
 fn keeps_history(node: &Node) -> bool {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 
@@ -211,6 +211,19 @@ impl Node {
         self.signal(Signal::STOP).await?;
         self.process.lock().await.paused = true;
         Ok(())
+    }
+
+    /// Keeps the node from opening files and connections, or lets it again. Open ones still work.
+    ///
+    /// # Errors
+    /// The node is not running.
+    pub async fn deny_files(&self, is_denied: bool) -> Result<()> {
+        let pid = pid(self.process.lock().await.child.as_ref())?;
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        // The standard streams take all three. With 0, `poll` would fail too.
+        let limit = Rlimit { current: if is_denied { Some(3) } else { maximum }, maximum };
+        let set = prlimit(Some(pid), Resource::Nofile, limit);
+        set.map(drop).with_context(|| format!("limiting the files of {}", self.name))
     }
 
     /// Sends SIGCONT.

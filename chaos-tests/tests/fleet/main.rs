@@ -8,6 +8,7 @@ mod flights;
 mod hot_events;
 mod machine;
 mod membership;
+mod out_of_files;
 mod read;
 mod recount;
 mod test_cluster;

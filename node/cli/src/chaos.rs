@@ -86,7 +86,7 @@ pub struct ChaosArgs {
     nodes: u8,
     /// Kinds of faults, comma-separated: kill-leader, kill, kill-all, kill-majority, pause,
     /// isolate, one-way, non-transitive, slow, restart, rolling, wipe, drain, damage-snapshots,
-    /// set-back and set-back-all (roll disks back by a few seconds), kill-minority and
+    /// out-of-files, set-back and set-back-all (roll disks back by seconds), kill-minority and
     /// isolate-minority (with five nodes or more), move (with more nodes than replicas); with
     /// --store also store-errors (500, 503, 409, 412), store-slow, store-lost-answers, store-denied
     /// (credentials), store-away, damage (flipped bits in files); with --small-disks also

@@ -69,18 +69,19 @@ pub enum Kind {
     StoreDenied,
     /// The object store is unreachable.
     StoreAway,
-    /// Something else fills the disk of a node to the last byte. If its log stopped for that, the
-    /// node is restarted once there is room again.
+    /// Something else fills the disk of a node to the last byte.
     DiskFull,
     /// SIGTERM of a node that runs an older build, and a start of this one. Other faults hit the
     /// fleet while it has both builds, each of which reads the files that the other writes.
     Upgrade,
     /// SIGKILL of a node; the manifest of each of its snapshots is then overwritten.
     DamageSnapshots,
+    /// A node runs out of file descriptors again and again, for a moment each time.
+    OutOfFiles,
 }
 
 impl Kind {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::KillLeader,
         Self::Kill,
         Self::KillAll,
@@ -108,6 +109,7 @@ impl Kind {
         Self::DiskFull,
         Self::Upgrade,
         Self::DamageSnapshots,
+        Self::OutOfFiles,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -139,6 +141,7 @@ impl Kind {
             Self::DiskFull => "disk-full",
             Self::Upgrade => "upgrade",
             Self::DamageSnapshots => "damage-snapshots",
+            Self::OutOfFiles => "out-of-files",
         }
     }
 
@@ -206,7 +209,7 @@ impl Kind {
             Self::Move => (0.0, 0.0),
             Self::SetBack | Self::SetBackAll => (1.0, 8.0),
             Self::Damage => (0.0, 0.5),
-            Self::DiskFull => (4.0, 60.0),
+            Self::DiskFull | Self::OutOfFiles => (4.0, 60.0),
             Self::StoreErrors
             | Self::StoreSlow
             | Self::StoreLostAnswers
@@ -311,6 +314,7 @@ impl fmt::Display for Step {
             Kind::StoreDenied => write!(f, "the store refuses all keys, for {lasts:.1} s from now"),
             Kind::StoreAway => write!(f, "the store is away, for {lasts:.1} s from now"),
             Kind::DiskFull => write!(f, "fill the disk of n{n} for {lasts:.1} s"),
+            Kind::OutOfFiles => write!(f, "let n{n} run out of files, on and off for {lasts:.1} s"),
             Kind::Upgrade => write!(f, "upgrade the next node with the old build, from n{n} on"),
         }
     }
