@@ -27,8 +27,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::limits::{ACCEPT_PAUSE, KAFKA_LOG_INTERVAL, KAFKA_RETRY_TIME_MAX};
-use crate::port::{ConnectionTasks, Port};
+use crate::limits::{KAFKA_LOG_INTERVAL, KAFKA_RETRY_TIME_MAX};
+use crate::port::{ConnectionTasks, Port, next_connection};
 use crate::{AppState, ClientTls, Wire};
 use connection::Connection;
 pub use messages::Broker;
@@ -151,13 +151,13 @@ struct Acceptor {
 
 impl Acceptor {
     async fn accept(self, listener: TcpListener, close: CancellationToken) {
-        let permits = Arc::new(Semaphore::new(self.shared.app.config.kafka.connections_max));
+        let permits = Arc::new(Semaphore::new(self.shared.app.connection_limits.kafka));
         loop {
             // Acquires the permit first: beyond the limit, connections wait in the kernel's bounded
             // queue.
             let next = async {
                 let permit = permits.clone().acquire_owned().await;
-                (listener.accept().await, permit)
+                (next_connection(&listener).await, permit)
             };
             let accepted = tokio::select! {
                 biased;
@@ -165,13 +165,9 @@ impl Acceptor {
                 accepted = next => accepted,
             };
             match accepted {
-                (Ok((stream, peer)), Ok(permit)) => self.serve(stream, peer, permit),
-                (Err(error), _) => {
-                    tracing::warn!(%error, "cannot accept a connection of a Kafka client");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
+                ((stream, peer), Ok(permit)) => self.serve(stream, peer, permit),
                 // The semaphore is never closed.
-                (Ok(_), Err(_)) => return,
+                (_, Err(_)) => return,
             }
         }
     }

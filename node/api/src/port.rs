@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use crate::limits::ACCEPT_PAUSE;
 
 /// The tasks that serve the connections of a port. Clones share them.
 #[derive(Clone, Default)]
@@ -21,6 +23,23 @@ pub(crate) struct ConnectionTasks {
 impl ConnectionTasks {
     pub fn spawn(&self, connection: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(self.abort.clone().run_until_cancelled_owned(connection));
+    }
+}
+
+/// Waits for the next connection. Errors, such as too many open files, are waited out, and only the
+/// first is logged. It is safe to cancel.
+pub(crate) async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    let mut has_logged = false;
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) if !std::mem::replace(&mut has_logged, true) => {
+                let port = listener.local_addr().ok().map(|address| address.port());
+                tracing::warn!(%error, port, "cannot accept connections; retrying");
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(ACCEPT_PAUSE).await;
     }
 }
 

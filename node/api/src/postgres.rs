@@ -29,12 +29,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use crate::caller::{Caller, authenticator};
-use crate::limits::ACCEPT_PAUSE;
-use crate::port::{ConnectionTasks, Port};
+use crate::port::{ConnectionTasks, Port, next_connection};
 use crate::{AppState, ClientTls, access};
 
-/// Maximum number of concurrent connections. Each client program keeps a pool of a few.
-const CONNECTIONS_MAX: usize = 200;
 /// Maximum number of excess connections that are being refused with an error at the same time.
 /// Further ones wait in the kernel's bounded queue.
 const REFUSED_AT_ONCE: usize = 16;
@@ -106,12 +103,12 @@ async fn accept(
     connections: ConnectionTasks,
     close: CancellationToken,
 ) {
-    let (permits, refused) =
-        (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Semaphore::new(REFUSED_AT_ONCE)));
+    let permits = Arc::new(Semaphore::new(shared.app.connection_limits.postgres));
+    let refused = Arc::new(Semaphore::new(REFUSED_AT_ONCE));
     loop {
         let next = async {
             let refusal_permit = refused.clone().acquire_owned().await;
-            (listener.accept().await, refusal_permit)
+            (next_connection(&listener).await, refusal_permit)
         };
         let accepted = tokio::select! {
             biased;
@@ -119,7 +116,7 @@ async fn accept(
             accepted = next => accepted,
         };
         match accepted {
-            (Ok((stream, peer)), Ok(refusal_permit)) => {
+            ((stream, peer), Ok(refusal_permit)) => {
                 let permit = permits.clone().try_acquire_owned();
                 let is_full = permit.is_err();
                 serve_connection(
@@ -130,12 +127,8 @@ async fn accept(
                     &connections,
                 );
             }
-            (Err(error), _) => {
-                tracing::warn!(%error, "cannot accept a connection of a PostgreSQL client");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
             // The semaphores are never closed.
-            (Ok(_), Err(_)) => return,
+            (_, Err(_)) => return,
         }
     }
 }

@@ -28,12 +28,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::{AppState, answer, router};
-use crate::config::open_files::connections_that_fit;
 use crate::limits::{
-    ACCEPT_PAUSE, CONNECTION_BUFFER_BYTES_MAX, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT,
-    HTTP2_STREAMS_MAX, RETRY_AFTER_MS,
+    CONNECTION_BUFFER_BYTES_MAX, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_STREAMS_MAX,
+    RETRY_AFTER_MS,
 };
-use crate::port::{ConnectionTasks, Port};
+use crate::port::{ConnectionTasks, Port, next_connection};
 use context::Peer;
 use stream::{ClientStream, LastRead};
 use tls::{ClientTls, Wire};
@@ -84,8 +83,7 @@ impl Connections {
             .max_concurrent_streams(HTTP2_STREAMS_MAX)
             .keep_alive_interval(HTTP2_PING_INTERVAL)
             .keep_alive_timeout(HTTP2_PING_TIMEOUT);
-        let permits =
-            Arc::new(Semaphore::new(connections_that_fit(app.config.http.connections_max)));
+        let permits = Arc::new(Semaphore::new(app.connection_limits.http));
         Self { router: router(app.clone()), app, tls, builder, permits, tasks }
     }
 
@@ -139,7 +137,7 @@ async fn accept(listener: TcpListener, connections: Connections, close: Cancella
         // queue.
         let next = async {
             let permit = connections.permits.clone().acquire_owned().await;
-            (listener.accept().await, permit)
+            (next_connection(&listener).await, permit)
         };
         tokio::select! {
             biased;
@@ -165,13 +163,9 @@ async fn accept(listener: TcpListener, connections: Connections, close: Cancella
                 return;
             }
             (accepted, permit) = next => match (accepted, permit) {
-                (Ok((stream, peer)), Ok(permit)) => connections.serve(stream, peer, permit),
-                (Err(error), _) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
+                ((stream, peer), Ok(permit)) => connections.serve(stream, peer, permit),
                 // The semaphore is never closed.
-                (Ok(_), Err(_)) => return,
+                (_, Err(_)) => return,
             },
         }
     }

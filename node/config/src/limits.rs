@@ -91,6 +91,9 @@ pub const KAFKA_GAPS_MAX: usize = 1_000;
 /// Minimum time between two log lines about errors of Kafka clients.
 pub const KAFKA_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Maximum number of PostgreSQL connections. Each client program keeps a pool of a few.
+pub const POSTGRES_CONNECTIONS_MAX: usize = 200;
+
 /// File descriptors reserved for the data directory rather than for connections: log segments,
 /// blocks, snapshots being read.
 pub const FILES_RESERVED: u64 = 1_024;

@@ -11,6 +11,7 @@ use tallymesh_storage::dead_letters::DeadLetters;
 use crate::backup::Backups;
 use crate::clickhouse::Export;
 use crate::config::Config;
+use crate::config::open_files::ConnectionLimits;
 use crate::ingest::space::SpaceGate;
 use crate::ingest::visitors::Visitors;
 use crate::ingest::{Ingest, SharedServices, schemas};
@@ -33,6 +34,7 @@ use crate::request::clients::Clients;
 /// also axum's state.
 pub struct App {
     pub config: Config,
+    pub connection_limits: ConnectionLimits,
     pub machine: Machine,
     pub router: ShardRouter,
     pub life: Life,
@@ -143,6 +145,7 @@ impl App {
         let live = Arc::new(LiveHub::new(live, ids.next() as u64, router.queries().clone()));
         let backups = Arc::new(Backups::new(&config, router.clone(), tables.history().clone()));
         Ok(Arc::new(Self {
+            connection_limits: ConnectionLimits::of(&config),
             config,
             machine,
             router,

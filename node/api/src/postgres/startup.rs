@@ -27,7 +27,7 @@ use super::input::Input;
 use super::refusal::{INVALID_AUTHORIZATION, NOT_SUPPORTED, Refusal, WRONG_PASSWORD};
 use super::session::{CancelRegistration, Session, drain};
 use super::settings::Settings;
-use super::{CONNECTIONS_MAX, Shared, send};
+use super::{Shared, send};
 use crate::Wire;
 
 const CANCEL: i32 = 80_877_102;
@@ -184,7 +184,10 @@ impl Handshake<'_> {
         if self.is_full {
             return Ok(Err(Refusal::new(
                 "53300",
-                format!("sorry, too many clients already: {CONNECTIONS_MAX}"),
+                format!(
+                    "sorry, too many clients already: {}",
+                    self.shared.app.connection_limits.postgres
+                ),
             )
             .hint("Close connections that are not used.")));
         }

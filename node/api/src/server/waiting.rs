@@ -21,6 +21,7 @@ use tokio::time::Duration;
 
 use super::tls::{ClientTls, Wire};
 use crate::ids::IdGenerator;
+use crate::port::next_connection;
 
 /// Maximum number of connections served at the same time. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -44,12 +45,8 @@ pub async fn refuse_while_waiting(
     loop {
         tokio::select! {
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => drop(
-                    connections.spawn(refuse(stream, tls.cloned(), why.clone()))
-                ),
-                // Probably out of file descriptors, so an immediate retry would fail too.
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            (stream, _) = next_connection(listener), if connections.len() < CONNECTIONS_MAX => {
+                connections.spawn(refuse(stream, tls.cloned(), why.clone()));
             }
         }
     }

@@ -78,7 +78,7 @@ pub struct LiveArgs {
 pub async fn run(args: LiveArgs) -> Result<(), CliError> {
     open_files::raise_limit();
     let places = args.subscribers.max(args.watching) as usize + OTHER_CONNECTIONS;
-    if open_files::connections_that_fit(places) < places {
+    if open_files::connections_that_fit() < places {
         return Err(CliError::Failed(format!(
             "{places} connections need as many open files; raise the limit: ulimit -n"
         )));
