@@ -12,6 +12,7 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::StartError;
 use tallymesh_node_services::node::machine::node_options;
 use tallymesh_storage::dead_letters::{DeadLetterLimits, DeadLetters};
+use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_supervision::Context;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -125,8 +126,11 @@ impl RunningNode {
         let objection = |has_keys| {
             bound.iter().flatten().find_map(|bound| config.auth.objection(*bound, has_keys))
         };
-        let may_have_keys = !config.cluster.join.is_empty()
-            || ShardRouter::is_member(&*options.disk, &options.data_dir);
+        let comes_back = ShardRouter::is_member(&*options.disk, &data_dir);
+        if !comes_back && !DirLock::has_been_in(&data_dir) {
+            crate::config::data_dir::check_new(&config)?;
+        }
+        let may_have_keys = comes_back || !config.cluster.join.is_empty();
         // Checked before any file is created, while the operator can still change everything.
         if let Some(why) = objection(may_have_keys) {
             return Err(BootError::Unguarded(why));
@@ -135,7 +139,6 @@ impl RunningNode {
             None => ShardRouter::start(options).await?,
             Some(fleet) => {
                 let (waiting, why) = watch::channel(String::new());
-                let comes_back = ShardRouter::is_member(&*options.disk, &options.data_dir);
                 let patience = if comes_back { COME_BACK_TIME } else { Duration::ZERO };
                 let starting = ShardRouter::start_cluster(options, fleet, &waiting);
                 tokio::select! {
@@ -273,7 +276,7 @@ impl RunningNode {
         self.server.address()
     }
 
-    /// A panic has been logged already. The reload is tried again when the file next changes.
+    /// The address of the Kafka port, if there is one.
     pub fn kafka_address(&self) -> Option<SocketAddr> {
         self.kafka.as_ref().map(Port::address)
     }

@@ -8,7 +8,7 @@ use tallymesh_cluster::bootstrap::INITIAL_MEMBERS_MAX;
 use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::limits::{ENTRY_BYTES_MAX, HOT_EVENTS_MAX, SHARDS_MAX};
 
-use super::sections::retention;
+use super::sections::{data_dir, retention};
 use super::units::{ByteSize, OrAuto, Period};
 use super::{Config, ConfigError};
 use crate::faults::{Warning, at_least, between, invalid};
@@ -40,6 +40,7 @@ impl Config {
         self.clickhouse.check()?;
         self.sql.check()?;
         self.check_lake()?;
+        data_dir::check(self)?;
         self.check_shared()?;
         DefinitionSet::compile(1, self.metrics.clone())
             .map(drop)

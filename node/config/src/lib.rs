@@ -35,7 +35,7 @@ pub use sections::{
     Alerts, Audit, Auth, Backup, Bots, Cache, Cardinality, ClickHouse, Clients, Cluster, Config,
     DeadLetters, Dedup, Disk, HotEvents, Http, Ingest, Kafka, Lake, Live, Log, LogFormat, Logs,
     Node, NodeEntry, Peer, PeerCredentials, Profiles, Query, Retention, RetentionException,
-    Sampling, Secret, Sql, Tail, Visitors, Windows, backup, kafka,
+    Sampling, Secret, Sql, Tail, Visitors, Windows, backup, data_dir, kafka,
 };
 
 /// Why a configuration was refused. Each message names the setting and says what to do.

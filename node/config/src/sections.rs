@@ -5,6 +5,7 @@ mod alerts;
 mod auth;
 pub mod backup;
 mod clickhouse;
+pub mod data_dir;
 mod events;
 pub mod kafka;
 mod peer;

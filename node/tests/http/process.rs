@@ -136,6 +136,33 @@ fn a_signal_ends_it_with_0_and_what_cannot_start_exits_with_1() {
 }
 
 #[test]
+fn files_that_the_node_did_not_write_are_not_deleted() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let write = |name: &str| {
+        let path = dir.path().join("data").join(name);
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
+        std::fs::write(&path, "").expect("writes");
+        path
+    };
+    for name in ["tables/prices.csv", "history/2026.txt"] {
+        let path = write(name);
+        let (_, error) = run(serve(dir.path()));
+        assert!(error.contains("that the node would delete"), "{error}");
+        std::fs::remove_file(path).expect("is still there");
+    }
+    std::os::unix::fs::symlink("data", dir.path().join("link")).expect("links");
+    let mut nested = serve(dir.path());
+    nested.arg(format!("--set=lake.url=file://{}/link/x/../tables/cold", dir.path().display()));
+    let (code, error) = run(nested);
+    assert!(code == 2 && error.contains("where the node deletes files"), "{code} {error}");
+
+    drop(Running::start(serve(dir.path())));
+    let files = ["sql/report.sql", "sql/17", "sql/spill/rows"].map(write);
+    let _node = Running::start(serve(dir.path()));
+    assert_eq!(files.map(|path| path.exists()), [true, false, false]);
+}
+
+#[test]
 fn a_directory_that_cannot_be_written_is_named() {
     // Nobody can create a directory here, not even root.
     let (code, error) = run(serve(Path::new("/proc/tallymesh")));

@@ -376,6 +376,14 @@ impl Lake {
         }
     }
 
+    /// Deletes the files that have left the cache, but are still on the disk.
+    ///
+    /// # Errors
+    /// One of them cannot be deleted.
+    pub fn delete_leftovers(&self) -> Result<(), String> {
+        self.cache.as_ref().map_or(Ok(()), |cache| cache.delete_leftovers())
+    }
+
     /// Reads a file from the store itself, even if it is cached.
     ///
     /// # Errors
@@ -445,7 +453,7 @@ impl Lake {
     /// Errors of the store.
     pub async fn find(&self, folder: &str) -> Result<Vec<(String, i64)>, LakeError> {
         let (mut found, path) = (Vec::new(), self.path(folder));
-        let mut listing = std::pin::pin!(self.store.list(Some(&path)));
+        let mut listing = std::pin::pin!(listing::without_loops(self.store.list(Some(&path))));
         while let Some(object) = self.call(listing.try_next()).await? {
             let name = object
                 .location

@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use super::low_priority::at_low_priority;
 use super::tables::part::written;
 use super::{History, name_dimensions};
+use crate::config::data_dir::SPILL;
 use crate::config::tables::TableName;
 use crate::documents::replays::changed_ms;
 pub use deleted::DeletedByFile;
@@ -189,8 +190,19 @@ fn write_steadily(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Folder for copies and for what the SQL process spills to disk.
-pub fn folder(data_dir: &Path) -> PathBuf {
+fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join(FOLDER)
+}
+
+/// Deletes the copies, which are numbered, and the spilled data of an earlier process. People keep
+/// their queries in folders of this name, so all else stays.
+fn remove_leftovers(data_dir: &Path) {
+    let _ = std::fs::remove_dir_all(data_dir.join(SPILL));
+    for entry in folder(data_dir).read_dir().into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().parse::<u64>().is_ok() {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
 }
 
 impl Current {
@@ -198,8 +210,7 @@ impl Current {
         let dir = folder(data_dir);
         // The SQL process opens copies by path, and has another working directory.
         let dir = std::path::absolute(&dir).unwrap_or(dir);
-        // Remove any files left by an earlier process.
-        let _ = std::fs::remove_dir_all(&dir);
+        remove_leftovers(data_dir);
         Arc::new(Self {
             history,
             router,

@@ -196,6 +196,7 @@ pub struct Tables {
     tried: watch::Sender<u64>,
     /// Audits that wait for the publisher.
     audits: Mutex<Vec<audit::Audit>>,
+    sweep_warning: Mutex<Option<String>>,
 }
 
 impl Tables {
@@ -219,6 +220,7 @@ impl Tables {
             exchanged_ms: AtomicI64::new(0),
             tried,
             audits: Mutex::default(),
+            sweep_warning: Mutex::default(),
         })
     }
 
@@ -249,11 +251,11 @@ impl Tables {
     }
 
     /// What `/health` says about tables that keep failing. Programs that read them by path get old
-    /// numbers, and no error.
+    /// numbers, and no error. If there are none, it tells of sweeps that keep failing.
     pub fn warning(&self) -> Option<String> {
         let all = self.known.lock();
         let mut failing = all.iter().filter(|(_, known)| known.keeps_failing());
-        let (name, known) = failing.next()?;
+        let Some((name, known)) = failing.next() else { return self.sweep_warning.lock().clone() };
         let (_, PublishError { why, .. }) = known.failure.as_ref()?;
         Some(match failing.count() {
             0 => format!("the open table {name} is out of date: {why}"),

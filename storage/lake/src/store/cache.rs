@@ -1,13 +1,14 @@
 //! The files of a bucket that are cached on this machine's disk. They need not survive a power cut,
 //! because whoever reads them checks their digests.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tallymesh_storage::disk::Disk;
+use tallymesh_storage::disk::{Disk, unless_missing};
 
 use crate::sized_lru::SizedLru;
 
@@ -25,6 +26,8 @@ pub(super) struct DiskCache {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     files: Mutex<SizedLru<()>>,
+    /// Files that have left the cache, but could not be deleted. They may have erased data.
+    undeleted: Mutex<BTreeSet<String>>,
 }
 
 fn cached_name(name: &str) -> String {
@@ -35,7 +38,12 @@ impl DiskCache {
     /// Opens the cache with the files that it had before, as far as they still fit.
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf, bytes_max: u64) -> io::Result<Self> {
         disk.create_dir_all(&dir)?;
-        let cache = Self { disk, dir, files: Mutex::new(SizedLru::new(bytes_max)) };
+        let cache = Self {
+            disk,
+            dir,
+            files: Mutex::new(SizedLru::new(bytes_max)),
+            undeleted: Mutex::default(),
+        };
         for name in cache.disk.list(&cache.dir)? {
             if name.ends_with(PARTIAL) {
                 cache.remove(&name);
@@ -94,9 +102,39 @@ impl DiskCache {
         }
     }
 
-    /// Unlinks a file, which its current readers can go on reading. If that fails, the next start
-    /// finds the file again.
+    /// Tries again to delete the files that have left the cache.
+    pub fn delete_leftovers(&self) -> Result<(), String> {
+        let mut files = self.files.lock();
+        let names = std::mem::take(&mut *self.undeleted.lock());
+        names.iter().filter(|name| files.get(name).is_none()).for_each(|name| self.remove(name));
+        let left = self.undeleted.lock().first().map(|name| self.dir.join(name));
+        left.map_or(Ok(()), |path| Err(format!("{} cannot be deleted", path.display())))
+    }
+
+    /// Unlinks a file, which its current readers can go on reading.
     fn remove(&self, cached_name: &str) {
-        let _ = self.disk.remove(&self.dir.join(cached_name));
+        let path = self.dir.join(cached_name);
+        if unless_missing(self.disk.remove(&path)).is_err() {
+            self.undeleted.lock().insert(cached_name.to_owned());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_storage::disk::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_could_not_be_deleted_is_reported_until_it_is_gone() {
+        let disk = SimDisk::new();
+        let cache = DiskCache::open(Arc::new(disk.clone()), "/cache".into(), 100).unwrap();
+        cache.keep("a/b", b"erased");
+        disk.deny_removals(true);
+        cache.forget("a/b");
+        assert_eq!(cache.delete_leftovers(), Err("/cache/a+b cannot be deleted".to_owned()));
+        disk.deny_removals(false);
+        assert_eq!((cache.delete_leftovers(), disk.files().len()), (Ok(()), 0));
     }
 }

@@ -13,9 +13,6 @@ use tallymesh_storage::disk::Disk;
 
 use crate::config;
 
-/// Folder in the data directory for cached files of a bucket.
-const SHELF: &str = "history";
-
 pub struct Store(Lake);
 
 impl Store {
@@ -37,7 +34,7 @@ impl Store {
             environment,
             cluster_id,
             disk,
-            data_dir.join(SHELF),
+            data_dir.join(config::data_dir::CACHE),
             config.warm.0,
         );
         lake.map(|lake| Some(Self(lake))).map_err(|error| error.to_string())
@@ -63,6 +60,10 @@ impl Store {
 
     pub fn forget_kept(&self, name: &str) {
         self.0.forget_kept(name);
+    }
+
+    pub fn delete_leftovers(&self) -> Result<(), String> {
+        self.0.delete_leftovers()
     }
 
     pub fn kept(&self, file: &HistoryFile) -> Option<Bytes> {

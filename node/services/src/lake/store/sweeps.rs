@@ -186,7 +186,7 @@ impl History {
             }
         }
         if unused.is_empty() || !self.sees_store(router).await? {
-            return Ok(());
+            return store.delete_leftovers();
         }
         for name in unused {
             if !store.has(&name).await? {
@@ -195,7 +195,7 @@ impl History {
                 store.forget_kept(&name);
             }
         }
-        Ok(())
+        store.delete_leftovers()
     }
 
     /// Returns the number of files that were deleted, or the reason if none was.

@@ -45,6 +45,10 @@ impl Store {
         match *self {}
     }
 
+    pub fn delete_leftovers(&self) -> Result<(), String> {
+        match *self {}
+    }
+
     pub fn kept(&self, _: &HistoryFile) -> Option<Bytes> {
         match *self {}
     }

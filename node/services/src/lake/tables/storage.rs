@@ -15,10 +15,10 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::windows::KeptFile;
 
+use crate::config::data_dir::TABLES;
+use crate::config::tables::TableName;
 use crate::lake::History;
 
-/// Folder in the data directory.
-const FOLDER: &str = "tables";
 /// Suffix of files that are being written.
 const PARTIAL: &str = ".part";
 /// Maximum number of uploaded files to remember.
@@ -32,7 +32,7 @@ pub struct TableStorage {
 
 /// Folder for tables on this node's disk.
 pub fn folder(data_dir: &Path) -> PathBuf {
-    data_dir.join(FOLDER)
+    data_dir.join(TABLES)
 }
 
 impl TableStorage {
@@ -208,6 +208,34 @@ impl TableStorage {
                 }
             }
             Ok(found)
+        })
+        .await
+    }
+
+    /// Deletes the tables that this node kept on its disk before it had a store. Nobody updates
+    /// them, so they would give old numbers, and keep people who are forgotten later.
+    pub async fn remove_abandoned(&self) -> Result<(), String> {
+        let all = folder(&self.data_dir);
+        if self.is_here() || !all.is_dir() {
+            return Ok(());
+        }
+        on_disk(move || {
+            for tenant in all.read_dir()? {
+                let tenant = tenant?;
+                if !tenant.file_type()?.is_dir() {
+                    continue;
+                }
+                for table in tenant.path().read_dir()? {
+                    let table = table?;
+                    let name =
+                        format!("{}.{}", tenant.file_name().display(), table.file_name().display());
+                    if name.parse::<TableName>().is_ok() {
+                        std::fs::remove_dir_all(table.path())?;
+                        tracing::info!(table = name, "deleted the local copy of an open table");
+                    }
+                }
+            }
+            Ok(())
         })
         .await
     }

@@ -1,9 +1,12 @@
 //! Deletes files that no open table needs any more, and notices if needed ones are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use futures::future::join_all;
 use tallymesh_lake::iceberg::SNAPSHOTS_KEPT_MS;
 use tallymesh_protocol::hash::ShardId;
+use tokio::time::Instant;
 
 use super::busy::BUSY;
 use super::shared::FOLDER;
@@ -15,15 +18,53 @@ const SWEEP_EVERY_MS: i64 = 600_000;
 /// A snapshot stays in the table's metadata for an hour. Clients that started reading it by then
 /// get another hour.
 const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
+/// Tables are not updated during a sweep. So it stops deleting after this long, and continues after
+/// a pause of the same length.
+const DELETING_TIME_MAX: Duration = Duration::from_secs(10);
+const DELETIONS_AT_ONCE: usize = 8;
+/// This many failed sweeps in a row are a warning.
+const WARN_FROM_FAILURES: u32 = 3;
 
 #[derive(Default)]
 pub struct Sweeper {
     next_ms: i64,
+    /// Whether this node published the tables at the last look.
+    publishes: bool,
+    /// Number of failed sweeps in a row.
+    failures: u32,
     /// Unneeded files, each with the time at which it became unneeded.
     unneeded: BTreeMap<String, i64>,
 }
 
 impl Sweeper {
+    /// Records the outcome of a sweep. Old files may have people who were forgotten, so operators
+    /// have to know if they stay.
+    fn warning_after(&mut self, swept: Result<(), String>) -> Option<String> {
+        self.failures = if swept.is_ok() { 0 } else { self.failures + 1 };
+        let why = swept.err().filter(|_| self.failures >= WARN_FROM_FAILURES)?;
+        Some(format!("old files of open tables are not being deleted: {why}"))
+    }
+
+    /// Deletes files for a limited time. Returns whether that sufficed for all.
+    async fn delete<'a, F: Future<Output = Result<(), String>>>(
+        &mut self,
+        names: &'a [String],
+        delete: impl Fn(&'a String) -> F,
+    ) -> Result<bool, String> {
+        let until = Instant::now() + DELETING_TIME_MAX;
+        for some in names.chunks(DELETIONS_AT_ONCE) {
+            if Instant::now() >= until {
+                return Ok(false);
+            }
+            // All are awaited even if one fails, so that none arrives after the next update.
+            for (deleted, name) in join_all(some.iter().map(&delete)).await.into_iter().zip(some) {
+                deleted?;
+                self.unneeded.remove(name);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns the files that have been unneeded for long enough to be deleted.
     fn gone(
         &mut self,
@@ -47,18 +88,25 @@ impl Tables {
     pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &mut PublisherState) {
         // A jump of the wall clock must not delete files that clients are reading.
         let now_ms = self.router.clock().monotonic().as_millis() as i64;
-        if self.is_shared() && !led(&self.router).contains(&ShardId(0)) {
-            // The node that publishes now may go on using files that this one did not need.
+        let publishes = !self.is_shared() || led(&self.router).contains(&ShardId(0));
+        if std::mem::replace(&mut sweeper.publishes, publishes) != publishes {
+            // The node that publishes meanwhile may go on using files that this one did not need.
             sweeper.unneeded.clear();
-            return;
+            sweeper.next_ms = now_ms;
         }
         if now_ms < sweeper.next_ms {
             return;
         }
         sweeper.next_ms = now_ms.saturating_add(SWEEP_EVERY_MS);
-        if let Err(why) = self.remove_unneeded(sweeper, work, now_ms).await {
-            tracing::debug!("cannot delete old table files yet: {why}");
+        let mut swept = self.place.remove_abandoned().await;
+        if publishes {
+            swept = swept.and(self.remove_unneeded(sweeper, work, now_ms).await);
         }
+        let warning = sweeper.warning_after(swept);
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+        }
+        *self.sweep_warning.lock() = warning;
     }
 
     pub(super) async fn remove_unneeded(
@@ -67,6 +115,7 @@ impl Tables {
         work: &mut PublisherState,
         now_ms: i64,
     ) -> Result<(), String> {
+        let began = Instant::now();
         let mut all: BTreeSet<String> = BTreeSet::new();
         if self.place.is_here() {
             all.extend(self.place.find("").await?.into_iter().map(|(name, _)| name));
@@ -104,9 +153,9 @@ impl Tables {
         let is_needed = |name: &str| {
             needed.contains(name) || kept.iter().any(|start| name.starts_with(start.as_str()))
         };
-        for name in sweeper.gone(all, is_needed, now_ms) {
-            self.place.delete(&name).await?;
-            sweeper.unneeded.remove(&name);
+        let gone = sweeper.gone(all, is_needed, now_ms);
+        if !sweeper.delete(&gone, |name| self.place.delete(name)).await? {
+            sweeper.next_ms = now_ms + (began.elapsed() + DELETING_TIME_MAX).as_millis() as i64;
         }
         rebuilt
     }
@@ -136,6 +185,28 @@ impl Tables {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_is_deleted_in_turns() {
+        let (mut sweeper, began) = (Sweeper::default(), Instant::now());
+        let names = Vec::from_iter((0..100).map(|number| number.to_string()));
+        sweeper.gone(names.clone(), |_| false, 0);
+        let slowly = |_| async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok(())
+        };
+        assert_eq!(sweeper.delete(&names, slowly).await, Ok(false));
+        assert_eq!((began.elapsed().as_secs(), sweeper.unneeded.len()), (10, 20));
+        assert_eq!(sweeper.delete(&names[80..], slowly).await, Ok(true));
+    }
+
+    #[test]
+    fn only_sweeps_that_keep_failing_are_a_warning() {
+        let mut sweeper = Sweeper::default();
+        let outcomes = [Err("a"), Err("b"), Err("c"), Ok(()), Err("d")];
+        let warnings = outcomes.map(|swept| sweeper.warning_after(swept.map_err(str::to_owned)));
+        assert_eq!(warnings.map(|warning| warning.is_some()), [false, false, true, false, false]);
+    }
 
     #[test]
     fn files_are_deleted_after_being_unneeded_for_long() {

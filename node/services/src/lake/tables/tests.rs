@@ -244,3 +244,18 @@ async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
     assert_eq!(publisher.tables.warning(), None);
     mounted.node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_deletes_the_tables_that_it_had_before_the_store() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    for node in &nodes {
+        let folders = ["default/events/data", "somebody/else"]
+            .map(|name| storage::folder(node.dir.path()).join(name));
+        folders.iter().for_each(|folder| std::fs::create_dir_all(folder).expect("creates"));
+        let Publisher { tables, mut work, .. } = Publisher::on(node);
+        tables.sweep(&mut Sweeper::default(), &mut work).await;
+        assert_eq!(folders.map(|folder| folder.exists()), [false, true]);
+    }
+    Node::stop_all(&nodes).await;
+}

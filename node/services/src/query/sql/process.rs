@@ -27,7 +27,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::config;
-use crate::lake::current;
 
 /// Name of the program, in the same directory as this one.
 const PROGRAM: &str = "tallymesh-sql";
@@ -98,7 +97,7 @@ impl Process {
         let setup = Setup {
             memory_bytes: config.memory.0,
             queries_max: config.concurrency,
-            spill_dir: absolute(&current::folder(data_dir).join("spill")).display().to_string(),
+            spill_dir: absolute(&data_dir.join(config::data_dir::SPILL)).display().to_string(),
         };
         Self {
             program: absolute(&program(config)),
