@@ -3,15 +3,19 @@
 
     ops/bench/fleet.py target/release/tallymesh cost --events 1000000
     ops/bench/fleet.py target/release/tallymesh back --events 6000000
+    ops/bench/fleet.py target/release/tallymesh rejoin --events 6000000 --offer 100000 --set peer.bulk_rate=32MiB
     ops/bench/fleet.py target/release/tallymesh upgrade --old ../older/target/release/tallymesh
 
 cost: one node alone, three nodes with one copy of each shard, and three with three, each on new directories; the same events go through one of the nodes, and the
 CPU of all of them is read. back: of three nodes with three copies one is killed, the events come, it is started again; then it is killed and wiped, and takes a
 new place. Timed until every shard has all three copies and none lacks an entry. upgrade: three nodes of an older build take events all the time; one is restarted
 with the newer build, goes back to the older, and then all are restarted with the newer, one by one; in the end every node has to have counted every event once.
+rejoin: like back, but events keep coming while the node catches up.
 """
 
 import argparse
+import concurrent.futures
+import itertools
 import json
 import os
 import pathlib
@@ -28,6 +32,7 @@ import uuid
 READY_WITHIN_S = 60
 STOP_WITHIN_S = 30
 WHOLE_WITHIN_S = 300
+SENDERS = 4
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -132,9 +137,11 @@ class Fleet:
                 process.kill()
 
 
-def with_fleet(binary, nodes, replication, do):
+def with_fleet(binary, nodes, replication, do, settings=()):
     directory = pathlib.Path(tempfile.mkdtemp(prefix="tallymesh-fleet-", dir=".")).resolve()
     fleet = Fleet(binary, nodes, replication, directory)
+    for command in fleet.commands:
+        command += [f"--set={setting}" for setting in settings]
     try:
         fleet.start()
         return do(fleet)
@@ -283,17 +290,57 @@ def upgrade(binary, args):
     with_fleet(old, 3, 3, by_and_by)
 
 
+def rejoin(binary, args):
+    lines = subprocess.check_output([binary, "bench", "stream", "--stream", args.stream, "--events", "500000"]).splitlines(True)
+    bodies = [b"".join(lines[at:at + args.batch]) for at in range(0, len(lines) - args.batch + 1, args.batch)]
+    numbers, stop = itertools.count(), threading.Event()
+
+    def send(port, began):
+        """Returns the number of events that were acknowledged."""
+        acked = 0
+        for number in numbers:
+            if stop.wait(began + number * args.batch / args.offer - time.monotonic()):
+                return acked
+            body = bodies[number % len(bodies)].replace(b'"event_id":"', b'"event_id":"%d-' % number)
+            try:
+                request = urllib.request.Request(f"http://127.0.0.1:{port}/v1/events", body, {"content-type": "application/x-ndjson"})
+                urllib.request.urlopen(request, timeout=30).close()
+                acked += args.batch
+            except OSError as error:
+                print(f"a request failed: {error}", flush=True)
+
+    def away(fleet):
+        time.sleep(args.settle)
+        fleet.kill(2)
+        fleet.send(binary, args)
+        began = time.monotonic()
+        with concurrent.futures.ThreadPoolExecutor(SENDERS) as pool:
+            senders = [pool.submit(send, fleet.http[0], began) for _ in range(SENDERS)]
+            try:
+                fleet.start(2)
+                fleet.wait_until_whole(lag_max=2 * SENDERS)
+                print(f"caught up after {time.monotonic() - began:.1f} s")
+            finally:
+                stop.set()
+                rate = sum(sender.result() for sender in senders) / (time.monotonic() - began)
+                print(f"{rate:,.0f} events a second were acknowledged meanwhile", flush=True)
+
+    with_fleet(binary, 3, 3, away, args.set)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=pathlib.Path, help="a release build")
-    parser.add_argument("what", choices=["cost", "back", "upgrade"])
+    parser.add_argument("what", choices=["cost", "back", "rejoin", "upgrade"])
     parser.add_argument("--old", type=pathlib.Path, help="upgrade: the build to begin with")
     parser.add_argument("--stream", default="sparse", choices=["sparse", "dense"])
     parser.add_argument("--events", type=int, default=1_000_000)
     parser.add_argument("--batch", type=int, default=10_000)
     parser.add_argument("--settle", type=float, default=5, help="seconds between the fleet's founding and the first event")
+    parser.add_argument("--offer", type=int, default=100_000, help="rejoin: events a second while the node catches up")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="rejoin: a setting of all nodes")
     args = parser.parse_args()
-    {"cost": cost, "back": back, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
+    {"cost": cost, "back": back, "rejoin": rejoin, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
 
 
 if __name__ == "__main__":
