@@ -327,6 +327,16 @@ impl Wal {
         self.shared.take_up(group);
     }
 
+    /// Records that a snapshot includes the entries up to `upto`. They can be read until they are
+    /// purged, but no longer count towards [`Wal::held_bytes`], because another snapshot would not
+    /// free them. This is not written to disk.
+    pub fn mark_saved(&self, group: u16, upto: u64) {
+        if self.shared.mark_saved(group, upto) {
+            // The writer updates the sizes after each request, and a full log gets no others.
+            self.append(group, Vec::new(), Box::new(drop));
+        }
+    }
+
     pub fn stats(&self) -> WalStats {
         self.shared.stats()
     }

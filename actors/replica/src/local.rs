@@ -45,7 +45,7 @@ pub use open::{ReplicaContext, log_dir};
 pub use problems::{timed_out, unavailable};
 
 use crate::log_space::LogSpaceLimiter;
-use crate::raft::Blocking;
+use crate::raft::{Blocking, CatchUpLimits};
 use crate::shard::Shard;
 use crate::status::{ReplicaReport, ShardStatus};
 use log_writer::LogWriter;
@@ -76,6 +76,7 @@ pub struct LocalOptions {
     /// Size of the shared log on disk, in bytes, at which the shards that keep it from being
     /// truncated write snapshots.
     pub log_bytes_max: u64,
+    pub catch_up: CatchUpLimits,
     /// Memory for deduplication entries, over all shards, in bytes.
     pub dedup_memory_bytes: u64,
     /// Maximum size of the batches that wait for the log of one shard, in bytes. Further batches

@@ -1,6 +1,7 @@
 //! The replicated log of a shard, on `openraft`: its types, log storage in the node's write-ahead
 //! log, and a state machine around the shard's state.
 
+mod catch_up;
 pub(crate) mod log;
 pub mod peers;
 pub mod recovery;
@@ -15,6 +16,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use catch_up::CatchUpLimits;
 pub use log::codec::{SnapshotPosition, first_log_id};
 pub use log::end::LogEnd;
 pub use log::store::{DurableIndex, LogStore};

@@ -23,6 +23,7 @@ use tallymesh_protocol::query::request::{MetricSelector, Partial, ScanPlan, Shar
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
+use tallymesh_replica::raft::CatchUpLimits;
 use tallymesh_replica::status::ShardAnswer;
 use tallymesh_replica::{AppendError, AppendOutcome};
 use tallymesh_storage::clock::Clock;
@@ -63,6 +64,7 @@ fn options(disk: Arc<dyn Disk>, clock: Arc<dyn Clock>, dir: &Path, shards: u16) 
         intake: IntakeSettings::default(),
         log_segment_bytes: 16 << 20,
         log_bytes_max: 128 << 20,
+        catch_up: CatchUpLimits::default(),
         dedup_memory_bytes: 64 << 20,
         shard_queue_bytes_max: 8 << 20,
         tick_interval: Duration::from_secs(1),

@@ -269,11 +269,13 @@ pub struct Log {
     pub segment: ByteSize,
     /// Log size at which the shards that keep the log from being truncated write a snapshot.
     pub max: ByteSize,
+    /// Disk space, beyond `max`, for entries that followers still lack.
+    pub catch_up: ByteSize,
 }
 
 impl Default for Log {
     fn default() -> Self {
-        Self { segment: ByteSize::mib(16), max: ByteSize::mib(128) }
+        Self { segment: ByteSize::mib(16), max: ByteSize::mib(128), catch_up: ByteSize::mib(1_024) }
     }
 }
 

@@ -300,17 +300,28 @@ impl Shared {
         stats.slowest_sync = stats.slowest_sync.max(took);
     }
 
-    /// Updates the segment statistics. `held` is called with the stopped groups. It returns the
-    /// oldest segment that any other group needs, and the size of the log from that segment on.
+    /// Updates the segment statistics. `needed` has the oldest segment of each group, and
+    /// `bytes_from` returns the size of the log from a segment on.
     pub fn record_segments(
         &self,
-        segments: u64,
-        disk_bytes: u64,
+        (segments, newest): (u64, u64),
         removed: u64,
-        held: impl FnOnce(&BTreeSet<u16>) -> (u64, u64),
+        needed: impl Iterator<Item = (u16, u64)>,
+        bytes_from: impl Fn(u64) -> u64,
     ) {
         let mut state = self.state.lock();
-        let (oldest, held_bytes) = held(&state.aside);
+        let unsaved = |(group, oldest): (u16, u64)| match state.groups.get(&group) {
+            _ if state.aside.contains(&group) => None,
+            // `oldest` still includes saved entries, and those whose purge is only queued.
+            Some(index) if index.damage.is_none() => Some(index.oldest_unsaved()?.1),
+            _ => Some(oldest),
+        };
+        let oldest = needed.filter_map(unsaved).min().unwrap_or(newest);
+        let (disk_bytes, held_bytes) = (bytes_from(0), bytes_from(oldest));
+        for index in state.groups.values_mut() {
+            let kept_bytes = index.oldest_saved_segment().map_or(0, &bytes_from);
+            index.catch_up_bytes = kept_bytes.saturating_sub(held_bytes);
+        }
         self.held_bytes.store(held_bytes, Ordering::Relaxed);
         state.oldest_segment = oldest;
         state.stats.segments = segments;
@@ -336,6 +347,10 @@ impl Shared {
 
     pub fn held_bytes(&self) -> u64 {
         self.held_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn mark_saved(&self, group: u16, upto: u64) -> bool {
+        self.state.lock().groups.get_mut(&group).is_some_and(|index| index.mark_saved(upto))
     }
 
     pub fn set_aside(&self, group: u16) {
@@ -473,6 +488,7 @@ impl Shared {
             group,
             entries: index.entries(),
             live_bytes: index.live_bytes,
+            catch_up_bytes: index.catch_up_bytes,
             damage: index.damage.as_ref().map(|damage| damage.error().to_string()),
         };
         WalStats {
@@ -495,9 +511,8 @@ impl Shared {
             return Vec::new();
         }
         let pin = |(&group, index): (&u16, &GroupIndex)| {
-            let oldest = index.oldest_slot()?.place?;
-            let (oldest_index, _) = index.entries()?;
-            (oldest.segment <= state.oldest_segment).then_some(Pin {
+            let (oldest_index, segment) = index.oldest_unsaved()?;
+            (segment <= state.oldest_segment).then_some(Pin {
                 group,
                 oldest_index,
                 live_bytes: index.live_bytes,

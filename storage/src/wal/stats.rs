@@ -33,8 +33,11 @@ pub struct GroupStats {
     pub group: u16,
     /// First and last live index.
     pub entries: Option<(u64, u64)>,
-    /// Size of the live entries in the log, in bytes.
+    /// Size of the live entries that are not [marked as saved](super::Wal::mark_saved), in bytes.
     pub live_bytes: u64,
+    /// Disk space, beyond [`WalStats::held_bytes`], that the saved ones keep from being freed. All
+    /// groups share the same segments, so the figure for the node is the largest of these.
+    pub catch_up_bytes: u64,
     /// Why the group was stopped at recovery.
     pub damage: Option<String>,
 }
@@ -45,6 +48,6 @@ pub struct Pin {
     pub group: u16,
     /// The group frees space only if it purges beyond this index.
     pub oldest_index: u64,
-    /// Size of all of the group's live entries in the log, in bytes.
+    /// See [`GroupStats::live_bytes`].
     pub live_bytes: u64,
 }

@@ -474,13 +474,9 @@ impl WalWriter {
             self.closed.iter().filter(|s| s.number >= oldest).map(|s| s.bytes).sum::<u64>()
                 + u64::from(self.end)
         };
-        self.shared.record_segments(self.closed.len() as u64 + 1, from(0), removed, |aside| {
-            let going_on = self.groups.iter().filter(|(group, _)| !aside.contains(group));
-            let oldest = going_on
-                .filter_map(|(_, group)| group.oldest_segment())
-                .min()
-                .unwrap_or(self.number);
-            (oldest, from(oldest))
-        });
+        let needed =
+            self.groups.iter().filter_map(|(id, group)| Some((*id, group.oldest_segment()?)));
+        let segments = (self.closed.len() as u64 + 1, self.number);
+        self.shared.record_segments(segments, removed, needed, from);
     }
 }

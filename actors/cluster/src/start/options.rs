@@ -8,7 +8,7 @@ use tallymesh_peer::TlsFiles;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_replica::LocalOptions;
-use tallymesh_replica::raft::Blocking;
+use tallymesh_replica::raft::{Blocking, CatchUpLimits};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
@@ -35,6 +35,7 @@ pub struct NodeOptions {
     /// Size of the shared log, in bytes, at which the shards that keep it from being truncated
     /// write snapshots.
     pub log_bytes_max: u64,
+    pub catch_up: CatchUpLimits,
     /// Memory for deduplication entries of all shards, in bytes.
     pub dedup_memory_bytes: u64,
     /// Maximum size of the batches queued for one shard's log, in bytes. Further batches are
@@ -75,6 +76,7 @@ impl NodeOptions {
             log_segment_bytes: self.log_segment_bytes,
             log_cache_bytes_max,
             log_bytes_max: self.log_bytes_max,
+            catch_up: self.catch_up,
             dedup_memory_bytes: self.dedup_memory_bytes,
             shard_queue_bytes_max: self.shard_queue_bytes_max,
             tick_interval: self.tick_interval,

@@ -168,7 +168,9 @@ impl LocalShards {
             let networks = PeerNetworks::new(channel.clone(), id);
             let (behind, gave_damaged) = (networks.behind(), networks.gave_damaged());
             let raft = Arc::new(
-                RaftReplica::join_cluster(open, networks).await.map_err(|e| e.to_string())?,
+                RaftReplica::join_cluster(open, networks, self.options().catch_up)
+                    .await
+                    .map_err(|e| e.to_string())?,
             );
             let parts =
                 ShardParts { clock, ..self.parts(id, raft.clone(), shared, snapshots, &stop) };

@@ -12,6 +12,7 @@
 //!   does not answer either, the manifest is sent again.
 
 mod message;
+mod sent_snapshots;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -41,6 +42,7 @@ use tallymesh_peer::{Lane, PeerError, Peers, RefusalCode, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
 use tokio::time::Instant;
 
+pub use sent_snapshots::{SentSnapshot, SentSnapshots};
 pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
 pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, Voter};
 
@@ -157,11 +159,17 @@ pub struct PeerNetworks {
     shard: ShardId,
     behind: Behind,
     gave_damaged: GaveDamaged,
+    sent: SentSnapshots,
 }
 
 impl PeerNetworks {
     pub fn new(channel: Arc<dyn ReplicaChannel>, shard: ShardId) -> Self {
-        Self { channel, shard, behind: Behind::default(), gave_damaged: GaveDamaged::default() }
+        let (behind, gave_damaged, sent) = Default::default();
+        Self { channel, shard, behind, gave_damaged, sent }
+    }
+
+    pub(super) fn sent_snapshots(&self) -> SentSnapshots {
+        self.sent.clone()
     }
 
     /// Returns the record of rejections for a short log. It is shared with all connections, which
@@ -181,8 +189,8 @@ impl RaftNetworkFactory<ShardRaft> for PeerNetworks {
     type Network = PeerNetwork;
 
     async fn new_client(&mut self, target: u64, _node: &Peer) -> Self::Network {
-        let Self { channel, shard, behind, gave_damaged } = self.clone();
-        PeerNetwork { channel, shard, behind, gave_damaged, target, in_flight: None }
+        let Self { channel, shard, behind, gave_damaged, sent } = self.clone();
+        PeerNetwork { channel, shard, behind, gave_damaged, sent, target, in_flight: None }
     }
 }
 
@@ -206,6 +214,7 @@ pub struct PeerNetwork {
     shard: ShardId,
     behind: Behind,
     gave_damaged: GaveDamaged,
+    sent: SentSnapshots,
     target: u64,
     in_flight: Option<InFlight>,
 }
@@ -364,6 +373,8 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
             }
             return Err(Unreachable::new(&io::Error::from(io::ErrorKind::FileTooLarge)).into());
         }
+        let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
+        let sending = self.sent.begin(self.target, index);
         let answer = self.call(RpcKind::InstallSnapshot, Lane::Normal, body, SNAPSHOT_TIME_MAX);
         let answer = tokio::select! {
             biased;
@@ -384,6 +395,7 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
                 return Err(Unreachable::new(&stalled).into());
             }
         };
+        sending.installed();
         message::decode_snapshot_answer(&answer).map_err(|e| NetworkError::new(&e).into())
     }
 

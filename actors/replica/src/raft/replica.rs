@@ -16,10 +16,11 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
 
 use super::alone::Alone;
+use super::catch_up::{CatchUpLimits, Purger, Purging};
 use super::log::end::LogEnd;
 use super::log::tombstone::VoteThreshold;
 use super::peers::voter::record_vote;
-use super::peers::{ReplicaChannel, Voter};
+use super::peers::{PeerNetworks, ReplicaChannel, Voter};
 use super::runtime::oneshot::SenderDropped;
 use super::state_machine::Snapshots;
 use super::{Command, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
@@ -34,10 +35,6 @@ const ELECTION_MAX_MS: u64 = 1_500;
 const PAYLOAD_ENTRIES_MAX: u64 = 64;
 /// Time limit for a single replica to become the leader after it is opened.
 const LEADER_WAIT: Duration = Duration::from_secs(30);
-
-/// Number of entries that remain in the log after a snapshot in a cluster, so that a follower that
-/// is only slightly behind needs no snapshot.
-const KEPT_ENTRIES: u64 = 4;
 
 /// The configuration that all groups share. `kept` entries remain in the log after a snapshot.
 pub fn config(name: &str, kept: u64) -> openraft::Config {
@@ -141,6 +138,8 @@ pub struct RaftReplica {
     /// The commit index that the leader last reported. A lagging replica has not applied all
     /// entries up to it.
     leader_commit: Arc<AtomicU64>,
+    /// `None` if openraft purges the log by itself.
+    purging: Mutex<Option<Purging>>,
 }
 
 /// The term and the last log index of a single node that resumed its leadership after a restart. In
@@ -189,16 +188,21 @@ impl RaftReplica {
         Self::open_with(open, network, 0).await
     }
 
-    /// Like [`Self::join`], for a cluster: a few entries remain in the log after a snapshot, and
-    /// openraft starts no elections by itself.
+    /// Like [`Self::join`], for a cluster: entries that followers lack remain in the log after a
+    /// snapshot, within `limits`, and openraft starts no elections by itself.
     ///
     /// # Errors
     /// Why the replica stopped.
-    pub async fn join_cluster<N: RaftNetworkFactory<ShardRaft>>(
+    pub async fn join_cluster(
         open: OpenReplica,
-        network: N,
+        networks: PeerNetworks,
+        limits: CatchUpLimits,
     ) -> Result<Self, ReplicatorError> {
-        let replica = Self::open_with(open, network, KEPT_ENTRIES).await?;
+        let sent = networks.sent_snapshots();
+        let replica = Self::open_with(open, networks, u64::MAX).await?;
+        let (raft, log) = (replica.raft.clone(), replica.end.clone());
+        let purger = Purger { raft, log, snapshots: replica.snapshots.clone(), sent, limits };
+        *replica.purging.lock() = Some(purger.spawn());
         // The cluster's failure detector decides when to start an election.
         replica.raft.runtime_config().elect(false);
         Ok(replica)
@@ -234,6 +238,7 @@ impl RaftReplica {
             end,
             vote_threshold,
             leader_commit,
+            purging: Mutex::default(),
         })
     }
 
@@ -526,7 +531,12 @@ impl Replicator for RaftReplica {
     fn shutdown(&self) -> BoxFuture<'static, ()> {
         let (raft, snapshots) = (self.raft.clone(), self.snapshots.clone());
         let shard = self.stop.shard();
+        // The log of a stopped replica is left as it is, for its repair.
+        let purging = self.purging.lock().take().filter(|_| !self.stop.is_set());
         async move {
+            if let Some(purging) = purging {
+                purging.finish(&raft).await;
+            }
             if let Err(error) = raft.shutdown().await {
                 tracing::warn!(%shard, %error, "replica did not shut down cleanly");
             }

@@ -185,6 +185,11 @@ impl Snapshots {
             .map(|id| id.index)
     }
 
+    /// Follows [`Self::current_index`].
+    pub(super) fn watch_durable(&self) -> watch::Receiver<Option<u64>> {
+        self.durable.subscribe()
+    }
+
     /// The files of the snapshots, for sending them and for receiving those of other replicas.
     pub fn files(&self) -> &ShardFiles {
         &self.files

@@ -13,8 +13,8 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::peers::{Behind, PeerNetworks, ReplicaServer, Voter};
 use tallymesh_replica::raft::runtime::scoped;
 use tallymesh_replica::raft::{
-    Blocking, DurableIndex, LogStore, OpenReplica, OpenState, RaftReplica, ReplicaRuntime,
-    SharedState, StateMachine, StopReason,
+    Blocking, CatchUpLimits, DurableIndex, LogStore, OpenReplica, OpenState, RaftReplica,
+    ReplicaRuntime, SharedState, StateMachine, StopReason,
 };
 use tallymesh_replica::replicator::Replicator;
 use tallymesh_replica::shard::log_clock::SharedLogClock;
@@ -36,6 +36,7 @@ pub const LOG_DIR: &str = "/log";
 pub const SHARDS_DIR: &str = "/shards";
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 const LOG_BYTES_MAX: u64 = 64 << 20;
+const CATCH_UP_BYTES_MAX: u64 = 64 << 10;
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug)]
@@ -186,7 +187,10 @@ impl Node {
             let behind = networks.behind();
             let open = OpenReplica { node: self.id, shard, log, state, stop: stop.clone() };
             let raft = if plan.keeps_entries {
-                RaftReplica::join_cluster(open, networks).await
+                // Some nodes keep entries for their followers, and some do not.
+                let bytes_max = self.id % 2 * CATCH_UP_BYTES_MAX;
+                let limits = CatchUpLimits { bytes_max, free_bytes_min: 0 };
+                RaftReplica::join_cluster(open, networks, limits).await
             } else {
                 RaftReplica::join(open, networks).await
             };

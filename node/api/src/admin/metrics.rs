@@ -473,6 +473,12 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
         log.held_bytes as f64,
     );
     out.single(
+        "tallymesh_log_catch_up_bytes",
+        Gauge,
+        "Size of the log that is only kept because other nodes lack its entries.",
+        log.groups.iter().map(|group| group.catch_up_bytes).max().unwrap_or(0) as f64,
+    );
+    out.single(
         "tallymesh_log_segments",
         Gauge,
         "Files of the write-ahead log.",

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tallymesh_cluster::NodeOptions;
+use tallymesh_replica::raft::CatchUpLimits;
 use tallymesh_storage::clock::{Clock, SystemClock};
 use tallymesh_storage::disk::{Disk, RealDisk};
 
@@ -34,6 +35,11 @@ pub fn node_options(config: &Config, machine: &Machine) -> NodeOptions {
         intake: config.intake_settings(),
         log_segment_bytes: config.log.segment.0,
         log_bytes_max: config.log.max.0,
+        catch_up: CatchUpLimits {
+            bytes_max: config.log.catch_up.0,
+            // With this margin, the space is free again before events would be refused.
+            free_bytes_min: config.disk.readonly_below.0.saturating_mul(2).max(config.log.max.0),
+        },
         dedup_memory_bytes: config.dedup.memory.0,
         shard_queue_bytes_max: config.ingest.shard_queue_bytes_max.as_usize(),
         tick_interval: config.windows.tick.duration(),

@@ -32,8 +32,12 @@ pub(in crate::wal) struct GroupIndex {
     pub meta: Option<Bytes>,
     first: u64,
     slots: VecDeque<Slot>,
-    /// Size of the records of all live entries.
+    /// Number of slots, from the first on, whose entries are marked as saved.
+    saved: usize,
+    /// Size of the records of all other entries.
     pub live_bytes: u64,
+    /// See [`crate::wal::GroupStats::catch_up_bytes`].
+    pub catch_up_bytes: u64,
     /// Why the group was stopped.
     pub damage: Option<Arc<Damage>>,
 }
@@ -60,8 +64,27 @@ impl GroupIndex {
         self.slots.get_mut(at).filter(|slot| slot.sequence == sequence)
     }
 
-    pub fn oldest_slot(&self) -> Option<&Slot> {
-        self.slots.front()
+    /// Index and segment of the oldest entry that is written and not marked as saved.
+    pub fn oldest_unsaved(&self) -> Option<(u64, u64)> {
+        let place = self.slots.get(self.saved)?.place?;
+        Some((self.first + self.saved as u64, place.segment))
+    }
+
+    /// Segment of the oldest entry that is marked as saved.
+    pub fn oldest_saved_segment(&self) -> Option<u64> {
+        Some(self.slots.front().filter(|_| self.saved > 0)?.place?.segment)
+    }
+
+    /// Returns whether any of the entries was not marked before.
+    pub fn mark_saved(&mut self, upto: u64) -> bool {
+        let before = self.saved;
+        while let Some(slot) = self.slots.get(self.saved)
+            && self.first + self.saved as u64 <= upto
+        {
+            self.live_bytes -= u64::from(slot.len);
+            self.saved += 1;
+        }
+        self.saved > before
     }
 
     /// Adds an entry at the end. The caller has checked [`GroupIndex::next_index`].
@@ -75,14 +98,16 @@ impl GroupIndex {
 
     pub fn truncate(&mut self, from: u64) {
         while self.entries().is_some_and(|(_, last)| last >= from) {
-            let gone = self.slots.pop_back();
+            let gone = self.slots.pop_back().filter(|_| self.slots.len() >= self.saved);
             self.live_bytes -= gone.map_or(0, |slot| u64::from(slot.len));
         }
+        self.saved = self.saved.min(self.slots.len());
     }
 
     pub fn purge(&mut self, upto: u64, meta: Bytes) {
         while !self.slots.is_empty() && self.first <= upto {
-            let gone = self.slots.pop_front();
+            let gone = self.slots.pop_front().filter(|_| self.saved == 0);
+            self.saved = self.saved.saturating_sub(1);
             self.live_bytes -= gone.map_or(0, |slot| u64::from(slot.len));
             self.first += 1;
         }
@@ -91,7 +116,7 @@ impl GroupIndex {
 
     pub fn forget(&mut self) {
         self.slots.clear();
-        (self.live_bytes, self.purged) = (0, None);
+        (self.saved, self.live_bytes, self.purged) = (0, 0, None);
     }
 
     pub fn check(&self) -> Result<(), StorageError> {

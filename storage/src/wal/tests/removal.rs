@@ -105,3 +105,29 @@ fn a_reset_log_begins_at_any_index_and_keeps_its_vote() {
     assert_eq!(reopened.recovered.damage, []);
     assert_eq!(reopened.wal.state(1).unwrap().entries, Some((7, 8)));
 }
+
+#[test]
+fn saved_entries_stay_readable_but_do_not_fill_the_log() {
+    let mut log = open(&SimDisk::new());
+    log.append_now(1, entries(1, 40, 500)).unwrap();
+    let before = log.wal.stats();
+    let entry_bytes = before.groups[0].live_bytes / 40;
+    let unsaved = |log: &Opened| log.wal.stats().groups[0].live_bytes / entry_bytes;
+
+    log.wal.mark_saved(1, 36);
+    log.step_all();
+    let saved = log.wal.stats();
+    assert!(saved.held_bytes < before.held_bytes / 4, "{saved:?}");
+    assert_eq!(saved.held_bytes + saved.groups[0].catch_up_bytes, before.held_bytes);
+    assert_eq!((unsaved(&log), log.wal.pinned_by()[0].oldest_index), (4, 37));
+    assert_eq!(log.wal.read(1, 1..41).unwrap(), entries(1, 40, 500));
+
+    log.now(|wal, done| wal.purge(1, 20, Bytes::new(), done)).unwrap();
+    assert_eq!(unsaved(&log), 4);
+    assert!(log.wal.stats().groups[0].catch_up_bytes < saved.groups[0].catch_up_bytes);
+    log.now(|wal, done| wal.truncate(1, 30, done)).unwrap();
+    log.append_now(1, entries(30, 32, 500)).unwrap();
+    assert_eq!(unsaved(&log), 3);
+    log.now(|wal, done| wal.purge(1, 30, Bytes::new(), done)).unwrap();
+    assert_eq!((unsaved(&log), log.wal.stats().groups[0].catch_up_bytes), (2, 0));
+}

@@ -1,4 +1,4 @@
-//! Read-only access to the log of one replica, without its [`LogStore`](crate::raft::LogStore).
+//! Access to the log of one replica, without its [`LogStore`](crate::raft::LogStore).
 
 use std::ops::Range;
 
@@ -44,6 +44,17 @@ impl LogEnd {
             .map(|entry| codec::decode_log_id(entry.index, &entry.meta))
             .transpose()?;
         Ok(last.max(purged))
+    }
+
+    /// See [`Wal::mark_saved`].
+    pub fn mark_saved(&self, upto: u64) {
+        self.wal.mark_saved(self.shard.0, upto);
+    }
+
+    /// See [`tallymesh_storage::wal::GroupStats::catch_up_bytes`].
+    pub fn catch_up_bytes(&self) -> u64 {
+        let groups = self.wal.stats().groups;
+        groups.iter().find(|g| g.group == self.shard.0).map_or(0, |g| g.catch_up_bytes)
     }
 
     /// Reads the first entries of a range from disk, even if they are cached, and returns their

@@ -1,6 +1,7 @@
 //! Answers requests from the other members of a Raft group.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -9,10 +10,17 @@ use openraft::raft::AppendEntriesResponse;
 use tallymesh_peer::{NodeId, Refusal, RefusalCode, Request, RpcKind};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
+use tokio::time::Instant;
 
 use super::Voter;
 use super::message::{self, MessageError};
-use crate::raft::ReplicaRuntime;
+use crate::raft::{LogId, ReplicaRuntime};
+
+/// Time limit for holding back the answer to entries that are committed already.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time between checks meanwhile. A watch wakes its waiters in random order, which the simulation
+/// could not repeat.
+const APPLY_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Fetches the files of a snapshot from the node that announced it.
 pub trait SnapshotFetch: Send + Sync + 'static {
@@ -100,6 +108,15 @@ impl ReplicaServer {
         &self.voter
     }
 
+    /// Slows the leader down to the pace at which this replica applies entries. Otherwise all that
+    /// it has missed would pile up in memory, and it would seem to have caught up too early.
+    async fn wait_until_applied(&self, entry: Option<LogId>) {
+        let (metrics, until) = (self.voter.raft().metrics(), Instant::now() + APPLY_WAIT_MAX);
+        while metrics.borrow().last_applied < entry && Instant::now() < until {
+            tokio::time::sleep(APPLY_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Answers a request of kind `Vote`, `Standing`, `AppendEntries` or `InstallSnapshot`. `fetch`
     /// gets the files of a snapshot. An accepted request is completed even if the caller has gone.
     ///
@@ -123,9 +140,14 @@ impl ReplicaServer {
                     rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
                     rpc.leader_commit,
                 );
+                let is_catching_up = !rpc.entries.is_empty() && matched < committed;
+                let before = rpc.prev_log_id;
                 let answer = replica.append_entries(rpc).await.map_err(stopped)?;
                 if matches!(answer, AppendEntriesResponse::Success) {
                     voter.on_appended(matched, committed);
+                    if is_catching_up {
+                        self.wait_until_applied(before).await;
+                    }
                 }
                 message::encode_append_answer(&answer).map_err(invalid)
             }

@@ -1,5 +1,6 @@
 //! Replicas of one shard on several nodes, connected over loopback.
 
+mod catch_up;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -16,26 +17,44 @@ use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::{Disk, SimDisk};
 use tallymesh_storage::wal::{Wal, WalOptions, WalThread};
 use tallymesh_supervision::Supervisor;
+use tokio::sync::watch;
 
 use super::*;
 use crate::raft::log::codec::{self, ReplicaTombstone};
 use crate::raft::tests::open_state;
 use crate::raft::{
-    Blocking, DurableIndex, LogStore, OpenReplica, RaftReplica, SharedState, StopReason,
+    Blocking, CatchUpLimits, DurableIndex, LogStore, OpenReplica, RaftReplica, SharedState,
+    StopReason,
 };
 use crate::replicator::{Committed, Replicator, ReplicatorError};
 
 const SHARD: ShardId = ShardId(2);
+/// Small, so that a few dozen ticks fill a segment.
+const SEGMENT_BYTES: u64 = 2_048;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// A duration longer than the lease of a lost leader, during which followers refuse to vote.
 const TURN: Duration = Duration::from_secs(2);
 
-struct Answers(ReplicaServer);
+/// Counts the snapshots that a node is sent, and holds them up while `gate` is locked.
+#[derive(Clone, Default)]
+struct Fetches {
+    count: watch::Sender<u32>,
+    gate: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl SnapshotFetch for Fetches {
+    fn fetch(&self, _: NodeId, _: ShardId, _: Bytes) -> BoxFuture<'static, Result<(), NotFetched>> {
+        self.count.send_modify(|count| *count += 1);
+        self.gate.clone().lock_owned().map(|_| Ok(())).boxed()
+    }
+}
+
+struct Answers(ReplicaServer, Fetches);
 
 impl Handler for Answers {
     fn handle(&self, request: Request) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        let server = self.0.clone();
-        async move { server.handle(request, &NoFetch).await }.boxed()
+        let (server, fetches) = (self.0.clone(), self.1.clone());
+        async move { server.handle(request, &fetches).await }.boxed()
     }
 }
 
@@ -44,11 +63,17 @@ struct Node {
     peers: Peers,
     replica: RaftReplica,
     state: SharedState,
+    fetches: Fetches,
     _log: WalThread,
 }
 
 impl Node {
     async fn start(number: u64) -> Self {
+        Self::start_with(number, None).await
+    }
+
+    /// Without `limits`, the node keeps no entries at all after a snapshot.
+    async fn start_with(number: u64, limits: Option<CatchUpLimits>) -> Self {
         let id = NodeId::from_member(number, 0);
         // An address on which no other test looks for a free port.
         let listen = tokio::net::TcpListener::bind("127.0.78.1:0")
@@ -79,7 +104,7 @@ impl Node {
             disk.clone(),
             Arc::new(SystemClock::new()),
             Path::new("/log"),
-            WalOptions::default(),
+            WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
         )
         .expect("log");
         let log_thread = WalThread::spawn(opened.writer).expect("thread");
@@ -90,12 +115,18 @@ impl Node {
         let shared = state.shared();
         let networks = PeerNetworks::new(Arc::new(peers.clone()), SHARD);
         let open = OpenReplica { node: number, shard: SHARD, log, state, stop };
-        let replica = RaftReplica::join(open, networks).await.expect("replica");
+        let replica = match limits {
+            Some(limits) => RaftReplica::join_cluster(open, networks, limits).await,
+            None => RaftReplica::join(open, networks).await,
+        };
+        let replica = replica.expect("replica");
         // Automatic elections are off, as in a cluster, where the failure detector decides which
         // replica starts an election.
         replica.raft().runtime_config().elect(false);
-        peers.listen(Arc::new(Answers(ReplicaServer::new(replica.voter(Arc::new(peers.clone()))))));
-        Self { id, peers, replica, state: shared, _log: log_thread }
+        let server = ReplicaServer::new(replica.voter(Arc::new(peers.clone())));
+        let fetches = Fetches::default();
+        peers.listen(Arc::new(Answers(server, fetches.clone())));
+        Self { id, peers, replica, state: shared, fetches, _log: log_thread }
     }
 
     async fn end(&self) {
@@ -113,9 +144,13 @@ async fn cluster() -> Vec<Node> {
 }
 
 async fn cluster_of(size: u64) -> Vec<Node> {
+    cluster_with(size, None).await
+}
+
+async fn cluster_with(size: u64, limits: Option<CatchUpLimits>) -> Vec<Node> {
     let mut nodes = Vec::new();
     for number in 1..=size {
-        nodes.push(Node::start(number).await);
+        nodes.push(Node::start_with(number, limits).await);
     }
     meet(&nodes);
     for node in &nodes {
@@ -200,6 +235,22 @@ async fn write(nodes: &[&Node], command: &Bytes) -> Committed {
         }
     };
     tokio::time::timeout(TIMEOUT, writes).await.expect("acked in time")
+}
+
+/// How long to wait for something that must not happen.
+const A_WHILE: Duration = Duration::from_millis(600);
+
+/// Keeps the state from changing, as a long query would, until the result is dropped.
+fn hold_state(node: &Node) -> std::sync::mpsc::Sender<()> {
+    let (state, (holds, held), (end, ended)) =
+        (node.state.clone(), std::sync::mpsc::channel(), std::sync::mpsc::channel());
+    std::thread::spawn(move || {
+        let _state = state.read();
+        holds.send(()).expect("awaited");
+        let _ = ended.recv();
+    });
+    held.recv().expect("it is held");
+    end
 }
 
 async fn reach(node: &Node, index: u64) {
@@ -463,9 +514,9 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
     let state = open_state(disk, Path::new("/state"), durable, Blocking::Threads);
     let slow = Arc::new(Slow { appends: Default::default(), sent: Default::default() });
     let open = OpenReplica { node: 9, shard: SHARD, log, state, stop };
-    let replica = RaftReplica::join_cluster(open, PeerNetworks::new(slow.clone(), SHARD))
-        .await
-        .expect("replica");
+    let networks = PeerNetworks::new(slow.clone(), SHARD);
+    let replica =
+        RaftReplica::join_cluster(open, networks, CatchUpLimits::default()).await.expect("replica");
     let server = ReplicaServer::new(replica.voter(slow));
 
     // Member 8 lags behind, and does not know about the other members.

@@ -158,24 +158,6 @@ async fn leader_learns_that_its_snapshot_files_are_damaged() {
     }
 }
 
-/// Counts the calls.
-struct Counts(tokio::sync::watch::Sender<u32>);
-
-impl SnapshotFetch for Counts {
-    fn fetch(
-        &self,
-        _from: NodeId,
-        _shard: ShardId,
-        _manifest: Bytes,
-    ) -> BoxFuture<'static, Result<(), NotFetched>> {
-        self.0.send_modify(|count| *count += 1);
-        async { Ok(()) }.boxed()
-    }
-}
-
-/// How long to wait for something that must not happen.
-const A_WHILE: Duration = Duration::from_millis(300);
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn snapshot_is_installed_even_if_the_caller_has_gone_and_the_next_one_waits() {
     let (leader_node, node) = (Node::start(1).await, Node::start(2).await);
@@ -191,19 +173,10 @@ async fn snapshot_is_installed_even_if_the_caller_has_gone_and_the_next_one_wait
     let vote = leader_node.replica.raft().metrics().borrow().vote;
     let notice = message::encode_snapshot(vote, &snapshot).expect("encodes");
 
-    let (fetches, mut fetched) = tokio::sync::watch::channel(0);
-    let counts = Arc::new(Counts(fetches));
+    let counts = Arc::new(Fetches::default());
+    let mut fetched = counts.count.subscribe();
     let server = ReplicaServer::new(node.replica.voter(Arc::new(node.peers.clone())));
-    // A reader of the state blocks the installation of the snapshot.
-    let (state, (looks, looking), (end, ended)) =
-        (node.state.clone(), std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
-    let looker = std::thread::spawn(move || {
-        let _state = state.read();
-        looks.send(()).expect("awaited");
-        // Dropping the sender also ends the wait.
-        let _ = ended.recv();
-    });
-    looking.recv().expect("it looks");
+    let held = hold_state(&node);
     let first = tokio::spawn({
         let (server, counts, notice) = (server.clone(), counts.clone(), notice.clone());
         async move { asked_with(&server, &*counts, RpcKind::InstallSnapshot, notice).await }
@@ -219,8 +192,7 @@ async fn snapshot_is_installed_even_if_the_caller_has_gone_and_the_next_one_wait
     tokio::pin!(second);
     assert!(tokio::time::timeout(A_WHILE, &mut second).await.is_err(), "nothing is installed yet");
     assert_eq!(*fetched.borrow(), 1, "another snapshot's files do not come in between");
-    end.send(()).expect("it waits");
-    looker.join().expect("ended");
+    drop(held);
     tokio::time::timeout(TIMEOUT, second).await.expect("in time").expect("installed");
     assert_eq!(*fetched.borrow(), 2);
     let applied = node.state.read().last_log_id.map(|id| id.index);

@@ -1,0 +1,213 @@
+//! Purges the log after a snapshot, except for what followers need to catch up.
+//!
+//! A follower that needs a purged entry has to fetch a snapshot. If the log were purged again in
+//! the meantime, it would need the next snapshot, and a slow one would never be done. See
+//! `ops/adr/2027-01-01-catching-up.md`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::Raft;
+use tallymesh_peer::names::node_names;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::log::end::LogEnd;
+use super::peers::SentSnapshots;
+use super::state_machine::Snapshots;
+use super::{ReplicaRuntime, ShardRaft};
+
+/// Number of entries that every replica keeps after a snapshot, in case it becomes the leader of a
+/// follower that is slightly behind.
+const KEPT_ENTRIES: u64 = 4;
+/// Maximum number of entries that a shard keeps for followers. Each takes about 100 bytes of
+/// memory.
+const CATCH_UP_ENTRIES_MAX: u64 = 200_000;
+/// How long entries are kept for a follower that makes no progress: long enough for a reboot.
+const STALL_MAX: Duration = Duration::from_secs(5 * 60);
+/// Time between two checks while there are entries left to purge.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Limits for the log that a node keeps for followers. The default keeps none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CatchUpLimits {
+    /// Disk space for all shards together, in bytes.
+    pub bytes_max: u64,
+    /// With less free disk space than this, in bytes, nothing is kept.
+    pub free_bytes_min: u64,
+}
+
+/// What a leader knows about a follower.
+#[derive(Clone, Copy, Debug)]
+struct Follower {
+    member: u64,
+    /// The last entry that it has, or will have with its snapshot. `None` until it has answered
+    /// this leader.
+    has: Option<u64>,
+    is_fetching: bool,
+}
+
+/// The followers that lack entries of the newest snapshot: the last entry that each has, and since
+/// when. Pure.
+#[derive(Default)]
+struct Lagging(BTreeMap<u64, (Option<u64>, Instant)>);
+
+impl Lagging {
+    /// Returns the followers that are worth waiting for, each with the index up to which the log
+    /// may be purged. It is purged up to `purged`, and without them would be up to `target`.
+    fn update(
+        &mut self,
+        followers: &[Follower],
+        purged: u64,
+        target: u64,
+        now: Instant,
+    ) -> BTreeMap<u64, u64> {
+        let (before, mut awaited) = (std::mem::take(&mut self.0), BTreeMap::new());
+        for &Follower { member, has, is_fetching } in followers {
+            let since = match before.get(&member) {
+                _ if has >= Some(target) => continue,
+                Some(&(had, since)) if had == has && !is_fetching => since,
+                _ => now,
+            };
+            self.0.insert(member, (has, since));
+            let upto = has.unwrap_or(purged);
+            if (purged..target).contains(&upto) && now - since < STALL_MAX {
+                awaited.insert(member, upto);
+            }
+        }
+        awaited
+    }
+}
+
+/// Purges the log of one replica. openraft must be configured not to.
+pub(super) struct Purger {
+    pub raft: Raft<ShardRaft>,
+    pub log: LogEnd,
+    pub snapshots: Arc<Snapshots>,
+    pub sent: SentSnapshots,
+    pub limits: CatchUpLimits,
+}
+
+/// A running [`Purger`]. Dropping it ends the task.
+pub(super) struct Purging(JoinHandle<()>);
+
+impl Drop for Purging {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Purging {
+    /// Ends the task, and purges what it has kept: a closed replica has no followers.
+    pub async fn finish(self, raft: &Raft<ShardRaft>) {
+        drop(self);
+        let snapshot = raft.metrics().borrow().snapshot;
+        if let Some(target) = purge_target(snapshot.map(|id| id.index))
+            && raft.trigger().purge_log(target).await.is_ok()
+        {
+            // Requests are handled in order, whereas a shutdown would overtake the purge.
+            let _ = raft.with_raft_state(|_| ()).await;
+        }
+    }
+}
+
+/// The last entry that is not needed after this snapshot.
+fn purge_target(snapshot: Option<u64>) -> Option<u64> {
+    snapshot?.checked_sub(KEPT_ENTRIES)
+}
+
+impl Purger {
+    pub fn spawn(self) -> Purging {
+        Purging(ReplicaRuntime::spawn_task(self.run()))
+    }
+
+    async fn run(self) {
+        let (mut durable, mut lagging) = (self.snapshots.watch_durable(), Lagging::default());
+        loop {
+            let purged = self.raft.metrics().borrow().purged.map(|id| id.index);
+            let target = purge_target(*durable.borrow_and_update());
+            let Some(target) = target.filter(|target| purged < Some(*target)) else {
+                // Cannot fail: `self.snapshots` has the sender.
+                let _ = durable.changed().await;
+                continue;
+            };
+            self.log.mark_saved(target);
+            let upto = self.purgeable(&mut lagging, purged.unwrap_or(0), target);
+            // This is repeated until it has worked: openraft hears of a snapshot a little later.
+            if self.raft.trigger().purge_log(upto).await.is_err() {
+                return;
+            }
+            let _ = tokio::time::timeout(CHECK_INTERVAL, durable.changed()).await;
+        }
+    }
+
+    /// The last entry that may be purged now.
+    fn purgeable(&self, lagging: &mut Lagging, purged: u64, target: u64) -> u64 {
+        let awaited = lagging.update(&self.followers(), purged, target, Instant::now());
+        let Some(&oldest) = awaited.values().min() else { return target };
+        let CatchUpLimits { bytes_max, free_bytes_min } = self.limits;
+        let why = if bytes_max == 0 {
+            return target;
+        } else if self.snapshots.files().free_bytes().is_some_and(|free| free < free_bytes_min) {
+            "the disk is nearly full"
+        } else if self.log.catch_up_bytes() > bytes_max {
+            "they exceed log.catch_up"
+        } else if target - purged > CATCH_UP_ENTRIES_MAX {
+            "they are too many"
+        } else {
+            return oldest;
+        };
+        tracing::info!(
+            shard = %self.log.shard(),
+            followers = node_names(awaited.into_keys()),
+            "followers will need a snapshot: the entries that they lack are purged because {why}"
+        );
+        target
+    }
+
+    /// Empty unless this replica leads.
+    fn followers(&self) -> Vec<Follower> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
+        others
+            .map(|(&member, matched)| {
+                let sent = self.sent.to(member);
+                Follower {
+                    member,
+                    has: matched.map(|id| id.index).max(sent.map(|sent| sent.index)),
+                    is_fetching: sent.is_some_and(|sent| !sent.is_installed),
+                }
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_kept_for_followers_that_can_use_them_until_these_stall() {
+        let follower = |member, has| Follower { member, has, is_fetching: false };
+        let (current, too_late, stalled, unknown, fetching, slow) = (1, 2, 3, 4, 5, 6);
+        let (mut lagging, began) = (Lagging::default(), Instant::now());
+        let mut awaited = |slow_has, after| {
+            let followers = [
+                follower(current, Some(90)),
+                follower(too_late, Some(9)),
+                follower(stalled, Some(10)),
+                follower(unknown, None),
+                Follower { is_fetching: true, ..follower(fetching, Some(50)) },
+                follower(slow, Some(slow_has)),
+            ];
+            Vec::from_iter(lagging.update(&followers, 10, 90, began + after))
+        };
+        let all = [(stalled, 10), (unknown, 10), (fetching, 50), (slow, 20)];
+        assert_eq!(awaited(20, Duration::ZERO), all);
+        assert_eq!(awaited(20, STALL_MAX / 2), all);
+        assert_eq!(awaited(21, STALL_MAX), [(fetching, 50), (slow, 21)]);
+        assert_eq!(awaited(21, STALL_MAX * 2), [(fetching, 50)]);
+    }
+}
