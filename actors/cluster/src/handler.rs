@@ -215,13 +215,15 @@ impl Cluster {
                     // leader is lost, and another campaign would disturb the election under way.
                     self.note_transfer(shard, TRANSFER_TIMEOUT);
                 }
-                if self.replica(shard).is_none_or(|replica| replica.may_campaign())
-                    && !self.has_diverged(shard, self.me())
+                // After the deadline, the leader has gone on writing.
+                if self.replica(shard).is_some_and(|replica| !replica.may_campaign())
+                    || self.has_diverged(shard, self.me())
+                    || self.is_leaving()
+                    || Instant::now() >= deadline
                 {
-                    // This only fails if the group has stopped, and then there is no election to
-                    // start.
-                    let _ = raft.trigger().elect().await;
+                    return Err(failed("this replica cannot lead now"));
                 }
+                raft.trigger().elect().await.map_err(|_| failed("this replica has stopped"))?;
                 messages::to_bytes(())
             }
             Ask::ReleaseLease { shard, term, target } => {

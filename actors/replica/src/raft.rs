@@ -20,7 +20,7 @@ pub use catch_up::CatchUpLimits;
 pub use log::codec::{SnapshotPosition, first_log_id};
 pub use log::end::LogEnd;
 pub use log::store::{DurableIndex, LogStore};
-pub use replica::{Group, Leadership, OpenReplica, RaftReplica, config, lead_alone};
+pub use replica::{Group, Leadership, OpenReplica, RaftReplica, Transfer, config, lead_alone};
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
 pub use state_machine::{

@@ -11,10 +11,11 @@ use tallymesh_peer::names::NodeName;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::{Group, Peer, RaftReplica, ShardRaft};
 use tallymesh_replica::shard::Shard;
+use tokio::time::{Instant, timeout};
 
+use crate::Cluster;
 use crate::messages::{self, Ask};
 use crate::meta::group::META;
-use crate::{Cluster, REQUEST_TIMEOUT};
 
 /// With at most this many voters, the target and the old leader are a majority. In larger groups
 /// other voters have to agree as well, and must first give up their lease on the old leader.
@@ -23,14 +24,17 @@ pub const VOTERS_WITHOUT_RELEASE_MAX: usize = 3;
 const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the target, and each voter that has released its lease, start no other election. If the
 /// target does not lead by then, they treat the group like any other that has lost its leader.
-pub const TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time for the target to catch up with the leader's log.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(400);
-/// Time for the target to ask this node for its vote. If it does not, nothing has changed, and
-/// waiting longer would only delay writes.
-const VOTE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Time for the target to become leader. After that the old leader continues if it still can.
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for accepted batches to be acknowledged. The others are sent again, to the next leader.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
+/// Time for the target to get the entries that the leader has.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the target to ask this node for its vote, which takes a sync on either side. Giving up
+/// early gains nothing: the request still deposes this node, and after another write the target
+/// cannot win.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for the target to announce that it leads. After that the old leader may campaign again.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A leader can vote for the transfer target only after it has led for this long, because its own
 /// lease must have expired.
 const LEAD_TIME_MIN: Duration = Duration::from_millis(1_600);
@@ -51,22 +55,80 @@ impl Drop for PausedShard<'_> {
     }
 }
 
+/// Why a transfer failed.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("this node no longer leads")]
+    Deposed,
+    #[error("this node's log is slow or has stopped")]
+    OwnLog,
+    #[error("the target lags behind")]
+    Lagging,
+    #[error("the target did not accept it: {0}")]
+    Refused(String),
+    #[error("the target did not campaign in time")]
+    NoCampaign,
+    #[error("the target was not elected in time")]
+    NotElected,
+}
+
+type Metrics = RaftMetrics<u64, Peer>;
+
+/// One attempt to hand over a group that this node leads in `term`.
+struct Attempt<'a> {
+    group: ShardId,
+    raft: &'a Raft<ShardRaft>,
+    term: u64,
+    target: u64,
+}
+
+impl Attempt<'_> {
+    /// Returns the metrics for which the condition held. `None` if it did not in time.
+    async fn wait(&self, time: Duration, holds: impl Fn(&Metrics) -> bool) -> Option<Metrics> {
+        let mut metrics = self.raft.metrics();
+        let found = timeout(time, metrics.wait_for(holds)).await.ok()?.ok()?;
+        Some(found.clone())
+    }
+
+    /// Waits until the target has the log up to `index`.
+    async fn catch_up(&self, index: u64) -> Result<(), Failure> {
+        let leads = |m: &Metrics| m.state == ServerState::Leader && m.current_term == self.term;
+        let matched = |m: &Metrics| Some((*m.replication.as_ref()?.get(&self.target)?)?.index);
+        let found = self.wait(CATCH_UP_TIMEOUT, |m| !leads(m) || matched(m) >= Some(index)).await;
+        // If somebody else leads by now, a campaign would depose that leader.
+        if leads(&found.ok_or(Failure::Lagging)?) { Ok(()) } else { Err(Failure::Deposed) }
+    }
+
+    fn report(&self, outcome: Result<(), Failure>) {
+        if let Err(why) = outcome {
+            tracing::info!(
+                group = %self.group,
+                to = %NodeName(self.target),
+                %why,
+                "a leadership transfer failed; it is retried if still needed"
+            );
+        }
+    }
+}
+
 impl Cluster {
     /// Transfers the leadership of a shard from this node to `target`. Batches that arrive
     /// meanwhile wait with their senders.
     pub async fn transfer(&self, shard: ShardId, target: u64) {
         let Some(running) = self.local().shard(shard) else { return };
-        let Some(replica) = self.replica(shard).filter(|replica| replica.leadership().leads) else {
-            return;
+        let Some(replica) = self.replica(shard) else { return };
+        let transfer = replica.begin_transfer().await;
+        let Some(attempt) = self.attempt(shard, replica.raft(), target).await else { return };
+        let outcome = async {
+            // Writes continue during this first round, so a target that lags costs them nothing.
+            attempt.catch_up(replica.group().last_log_index).await?;
+            let _paused = PausedShard::new(&running);
+            let _ = timeout(DRAIN_TIMEOUT, running.drained()).await;
+            let last = timeout(CATCH_UP_TIMEOUT, transfer.close_log()).await;
+            attempt.catch_up(last.ok().flatten().ok_or(Failure::OwnLog)?).await?;
+            self.elect_target(&attempt).await
         };
-        // If the target campaigned any earlier, it would fail and leave the group without a leader
-        // for a while.
-        tokio::time::sleep(LEAD_TIME_MIN.saturating_sub(self.led_for(shard))).await;
-        let _paused = PausedShard::new(&running);
-        // Batches accepted so far must be in the log first: a target that lacks them would lose the
-        // election.
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, running.drained()).await;
-        self.transfer_group(shard, replica.raft(), target).await;
+        attempt.report(outcome.await);
     }
 
     /// The best successor for a shard that this node leads: the replica that may lead and has the
@@ -103,51 +165,49 @@ impl Cluster {
     /// committed by either leader or retried ([`Cluster::propose`]).
     pub async fn transfer_metadata(&self, target: u64) {
         let Some(meta) = self.meta() else { return };
-        tokio::time::sleep(LEAD_TIME_MIN.saturating_sub(self.led_for(META))).await;
-        self.transfer_group(META, &meta.raft(), target).await;
+        let raft = meta.raft();
+        let Some(attempt) = self.attempt(META, &raft, target).await else { return };
+        let outcome = async {
+            attempt.catch_up(RaftReplica::group_of(&raft).last_log_index).await?;
+            // This log stays open, so the second round is for what was added during the first.
+            attempt.catch_up(RaftReplica::group_of(&raft).last_log_index).await?;
+            self.elect_target(&attempt).await
+        };
+        attempt.report(outcome.await);
     }
 
-    /// Makes `target` campaign for a group that this node leads, once it has the whole log.
-    async fn transfer_group(&self, group: ShardId, raft: &Raft<ShardRaft>, target: u64) {
-        let mut metrics = raft.metrics();
-        let term = metrics.borrow().current_term;
-        let leads =
-            |m: &RaftMetrics<u64, Peer>| m.state == ServerState::Leader && m.current_term == term;
-        let has_all = |m: &RaftMetrics<u64, Peer>| {
-            let has = m
-                .replication
-                .as_ref()
-                .and_then(|matched| matched.get(&target))
-                .and_then(|id| *id)
-                .map_or(0, |id| id.index);
-            !leads(m) || m.last_log_index.is_some_and(|last| has >= last)
+    /// Waits until this node could vote for a successor. `None` if it does not lead the group.
+    async fn attempt<'a>(
+        &self,
+        group: ShardId,
+        raft: &'a Raft<ShardRaft>,
+        target: u64,
+    ) -> Option<Attempt<'a>> {
+        let Group { leads: true, term, .. } = RaftReplica::group_of(raft) else { return None };
+        tokio::time::sleep(LEAD_TIME_MIN.saturating_sub(self.led_for(group))).await;
+        Some(Attempt { group, raft, term, target })
+    }
+
+    /// Makes the target campaign, once: a second campaign could depose the new leader.
+    async fn elect_target(&self, attempt: &Attempt<'_>) -> Result<(), Failure> {
+        let Attempt { group, raft, term, target } = *attempt;
+        self.note_transfer(group, LEASE_RELEASE_TIMEOUT + VOTE_TIMEOUT + ELECTION_TIMEOUT);
+        let voters = RaftReplica::group_of(raft).voters;
+        if voters.len() > VOTERS_WITHOUT_RELEASE_MAX {
+            self.release_leases(group, term, &voters, target).await;
+        }
+        let elected = async {
+            let deadline = Instant::now() + VOTE_TIMEOUT;
+            let asked = self.ask(target, Ask::TimeoutNow { shard: group.0 }, VOTE_TIMEOUT).await;
+            asked.map_err(Failure::Refused)?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            attempt.wait(left, |m| m.current_term > term).await.ok_or(Failure::NoCampaign)?;
+            let led = attempt.wait(ELECTION_TIMEOUT, |m| m.current_leader.is_some()).await;
+            led.filter(|m| m.current_leader == Some(target)).map(drop).ok_or(Failure::NotElected)
         };
-        let mut transferred = false;
-        let caught_up =
-            tokio::time::timeout(CATCH_UP_TIMEOUT, metrics.wait_for(has_all)).await.is_ok();
-        // If somebody else leads by now, the campaign would depose that leader.
-        if caught_up && leads(&metrics.borrow()) {
-            // Only one attempt: another one would raise the term again and could depose the new
-            // leader.
-            self.note_transfer(group, ELECTION_TIMEOUT);
-            let voters = RaftReplica::group_of(raft).voters;
-            if voters.len() > VOTERS_WITHOUT_RELEASE_MAX {
-                self.release_leases(group, term, &voters, target).await;
-            }
-            self.send_timeout_now(target, group).await;
-            let voted = metrics.wait_for(|m| m.current_term > term);
-            if tokio::time::timeout(VOTE_TIMEOUT, voted).await.is_ok() {
-                let gone = metrics.wait_for(|m| m.current_leader == Some(target));
-                transferred = tokio::time::timeout(ELECTION_TIMEOUT, gone).await.is_ok();
-            }
-        }
-        if !transferred {
-            tracing::info!(
-                %group,
-                to = %NodeName(target),
-                "a leadership transfer failed; it is retried if still needed"
-            );
-        }
+        let elected = elected.await;
+        self.inner.transfers.write().remove(&group);
+        elected
     }
 
     /// Keeps this node from campaigning while another node has been asked to campaign.
@@ -157,20 +217,6 @@ impl Cluster {
 
     pub(super) fn is_transferring(&self, shard: ShardId) -> bool {
         self.inner.transfers.read().get(&shard).is_some_and(|until| self.now() < *until)
-    }
-
-    /// Tells a follower to campaign at once. Its leader has stopped writing.
-    pub(crate) async fn send_timeout_now(&self, member: u64, shard: ShardId) {
-        if let Err(error) =
-            self.ask(member, Ask::TimeoutNow { shard: shard.0 }, REQUEST_TIMEOUT).await
-        {
-            tracing::info!(
-                %shard,
-                target = %NodeName(member),
-                error,
-                "the target of a leadership transfer did not answer"
-            );
-        }
     }
 
     /// Asks enough voters to release their lease on this node that, together with this node and the

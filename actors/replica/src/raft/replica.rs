@@ -1,5 +1,7 @@
 //! A replica of a shard, on openraft.
 
+mod transfer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,6 +27,8 @@ use super::runtime::oneshot::SenderDropped;
 use super::state_machine::Snapshots;
 use super::{Command, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
 use crate::replicator::{Done, ReplicaStatus, Replicator, ReplicatorError};
+pub use transfer::Transfer;
+use transfer::Transfers;
 
 /// Interval of heartbeats to followers, in milliseconds. openraft's election timer ticks at 1.5
 /// times this.
@@ -140,6 +144,7 @@ pub struct RaftReplica {
     leader_commit: Arc<AtomicU64>,
     /// `None` if openraft purges the log by itself.
     purging: Mutex<Option<Purging>>,
+    transfers: Transfers,
 }
 
 /// The term and the last log index of a single node that resumed its leadership after a restart. In
@@ -239,6 +244,7 @@ impl RaftReplica {
             vote_threshold,
             leader_commit,
             purging: Mutex::default(),
+            transfers: Transfers::default(),
         })
     }
 
@@ -452,6 +458,9 @@ fn ended(stop: &StopReason) -> ReplicatorError {
 
 impl Replicator for RaftReplica {
     fn submit(&self, command: Bytes, done: Done) {
+        if self.transfers.is_log_closed() {
+            return done(Err(ReplicatorError::NotLeader { leader: None }));
+        }
         let stop = self.stop.clone();
         // Sending does not block unless the group has ended, so entries are logged in the order of
         // the calls.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use tallymesh_replica::local::SHARDS;
 use tokio::time::Instant;
 
@@ -11,6 +11,8 @@ use crate::router::ShardRouter;
 /// Time limit for transferring leadership, including retries. If this node still leads a group
 /// after that, the other members have to elect a new leader.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(4);
+/// Pause after a failed transfer, in which the writes that waited for it get through.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of attempts to transfer leadership of the metadata group. Waiting for an election
 /// instead only delays changes to placement and definitions, and members with an older build do not
 /// accept a transfer.
@@ -25,23 +27,24 @@ impl ShardRouter {
         let Some(cluster) = self.cluster() else { return };
         cluster.leave();
         let until = Instant::now() + LEAVE_TIME_MAX;
-        let mut offers = 0;
-        loop {
-            let led: Vec<_> = self
-                .local()
-                .running()
-                .iter()
-                .filter_map(|s| Some((s.parts.id, cluster.target(s.parts.id)?)))
-                .collect();
-            let metadata = cluster.metadata_target().filter(|_| offers < METADATA_OFFERS_MAX);
-            offers += usize::from(metadata.is_some());
-            if (led.is_empty() && metadata.is_none()) || Instant::now() >= until {
-                return;
+        // Each group goes at its own pace.
+        let shards = self.local().running().into_iter().map(|shard| async move {
+            let shard = shard.parts.id;
+            while let Some(target) = cluster.target(shard).filter(|_| Instant::now() < until) {
+                cluster.transfer(shard, target).await;
+                if cluster.target(shard).is_some() {
+                    tokio::time::sleep(RETRY_AFTER).await;
+                }
             }
-            let metadata = metadata.map(|target| cluster.transfer_metadata(target));
-            let shards = led.into_iter().map(|(shard, target)| cluster.transfer(shard, target));
-            tokio::join!(join_all(shards), OptionFuture::from(metadata));
-        }
+        });
+        let metadata = async {
+            for _ in 0..METADATA_OFFERS_MAX {
+                if let Some(target) = cluster.metadata_target().filter(|_| Instant::now() < until) {
+                    cluster.transfer_metadata(target).await;
+                }
+            }
+        };
+        tokio::join!(join_all(shards), metadata);
     }
 
     /// Completes queued writes, writes snapshots where that is quick, and closes the log.

@@ -1,6 +1,8 @@
 //! Tests clusters of one or several nodes in one process: reopening replicas that openraft ended,
 //! transferring leadership, and when metadata changes become visible.
 
+mod transfers;
+
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use tallymesh_cluster::meta::MetaCommand;
@@ -164,26 +166,6 @@ async fn metadata_group_that_openraft_ended_restarts_with_its_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shard_accepts_writes_again_after_an_aborted_leadership_transfer() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let options = options(Arc::new(RealDisk), Arc::new(SystemClock::new()), dir.path(), 1);
-    let (waiting, _) = watch::channel(String::new());
-    let router = ShardRouter::start_cluster(options, alone(), &waiting).await.expect("starts");
-    until("it takes writes", || router.local().running().iter().any(|shard| shard.takes_writes()))
-        .await;
-    let shard = router.local().running().remove(0);
-    let handing = tokio::spawn({
-        let cluster = router.cluster().expect("a cluster").clone();
-        async move { cluster.transfer(ShardId(0), 7).await }
-    });
-    until("it waits for the next leader", || !shard.takes_writes()).await;
-    handing.abort();
-    assert!(handing.await.is_err(), "it had not ended");
-    assert!(router.append(vec![(ShardId(0), batch(0..10))], TIMEOUT).await[0].is_ok());
-    router.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn metadata_group_gets_a_new_leader_when_the_leaders_replica_has_stopped() {
     let nodes = cluster_of(3).await;
     let (router, stopped, _) = nodes
@@ -327,87 +309,6 @@ async fn cluster_with<D: Disk>(
 
 fn metadata_leader(cluster: &Cluster) -> Option<u64> {
     cluster.meta().and_then(|meta| meta.leader())
-}
-
-fn metadata_term(cluster: &Cluster) -> u64 {
-    RaftReplica::group_of(&cluster.meta().expect("a member").raft()).term
-}
-
-/// By the time a node has left, it has a successor, so no node has to detect a lost leader. With
-/// five voters, the three other nodes have to release their leases.
-async fn leaving_node_transfers_leadership_of_the_metadata_group(size: usize) {
-    let nodes = cluster_of(size).await;
-    let leader = nodes
-        .iter()
-        .position(|(_, cluster, _)| cluster.meta().is_some_and(|meta| meta.leads()))
-        .expect("somebody leads");
-    let (router, leaves, _) = &nodes[leader];
-    // Leadership can only be transferred to a node that is known not to be leaving.
-    until("the others are heard", || leaves.metadata_target().is_some()).await;
-    let (term, version) =
-        (metadata_term(leaves), router.definitions_of(&Tenant::default()).version());
-    router.leave().await;
-
-    let led_by = metadata_leader(leaves).expect("it knows who leads now");
-    assert_ne!(led_by, leaves.me());
-    assert!(!leaves.meta().is_some_and(|meta| meta.leads()));
-    let (_, successor, _) =
-        nodes.iter().find(|(_, cluster, _)| cluster.me() == led_by).expect("one of them");
-    assert!(successor.meta().is_some_and(|meta| meta.leads()));
-    assert_eq!(metadata_term(successor), term + 1, "at the first attempt");
-    let (other, _, _) = &nodes[(leader + 1) % size];
-    assert_eq!(
-        other.define(&Author::default(), &Tenant::default(), version, Vec::new()).await,
-        Ok(())
-    );
-    until("all know", || {
-        nodes.iter().all(|(router, _, _)| {
-            router.definitions_of(&Tenant::default()).version() == version + 1
-        })
-    })
-    .await;
-    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn leaving_node_of_three_transfers_leadership_of_the_metadata_group() {
-    leaving_node_transfers_leadership_of_the_metadata_group(3).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn leaving_node_of_five_transfers_leadership_of_the_metadata_group() {
-    leaving_node_transfers_leadership_of_the_metadata_group(5).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn transfer_by_a_node_that_does_not_lead_deposes_nobody() {
-    let nodes = cluster_of(3).await;
-    let leads = |cluster: &Cluster| cluster.meta().is_some_and(|meta| meta.leads());
-    let (leading, others): (Vec<&Cluster>, Vec<&Cluster>) =
-        nodes.iter().map(|(_, cluster, _)| cluster).partition(|cluster| leads(cluster));
-    let term = metadata_term(leading[0]);
-    others[0].transfer_metadata(others[1].me()).await;
-    assert_eq!(
-        nodes.iter().map(|(_, cluster, _)| metadata_term(cluster)).collect::<Vec<_>>(),
-        [term; 3]
-    );
-    assert!(leads(leading[0]));
-    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn drained_node_gives_up_leadership_of_the_metadata_group() {
-    let nodes = cluster_of(3).await;
-    let (_, drained, _) = nodes
-        .iter()
-        .find(|(_, cluster, _)| cluster.meta().is_some_and(|meta| meta.leads()))
-        .expect("somebody leads");
-    drained.set_draining(&Author::default(), drained.me(), true).await.expect("decided");
-    let is_led =
-        |cluster: &Cluster| metadata_leader(cluster).is_some_and(|leader| leader != drained.me());
-    until("another leads", || nodes.iter().all(|(_, cluster, _)| is_led(cluster))).await;
-    assert!(!drained.meta().is_some_and(|meta| meta.leads()));
-    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }
 
 /// Starts three nodes, and waits until they are ready. The first of them leads the shard, and has
