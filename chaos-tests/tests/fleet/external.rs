@@ -6,3 +6,4 @@ mod clickhouse;
 mod lost_files;
 mod object_store;
 mod raw_damage;
+mod tables;

@@ -204,7 +204,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(app.clickhouse.iter().flat_map(|export| export.warnings()))
         .chain(audit.map(|(told, _)| told))
         .chain(of_history(app))
-        .chain(app.tables.warning())
+        .chain(app.tables.warnings())
         .chain(app.router.journey_warnings())
         .chain(app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms())))
         .chain(app.backups.warning())

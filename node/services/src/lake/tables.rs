@@ -250,12 +250,19 @@ impl Tables {
         self.known.lock().iter().map(of).collect()
     }
 
-    /// What `/health` says about tables that keep failing. Programs that read them by path get old
-    /// numbers, and no error. If there are none, it tells of sweeps that keep failing.
-    pub fn warning(&self) -> Option<String> {
+    /// What `/health` says about open tables.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.update_warning());
+        warnings.extend(self.sweep_warning.lock().clone());
+        warnings
+    }
+
+    /// Reports tables that keep failing. Programs that read them by path get old numbers, and no
+    /// error.
+    fn update_warning(&self) -> Option<String> {
         let all = self.known.lock();
         let mut failing = all.iter().filter(|(_, known)| known.keeps_failing());
-        let Some((name, known)) = failing.next() else { return self.sweep_warning.lock().clone() };
+        let (name, known) = failing.next()?;
         let (_, PublishError { why, .. }) = known.failure.as_ref()?;
         Some(match failing.count() {
             0 => format!("the open table {name} is out of date: {why}"),

@@ -22,12 +22,12 @@ const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
 /// a pause of the same length.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(10);
 const DELETIONS_AT_ONCE: usize = 8;
-/// This many failed sweeps in a row are a warning.
-const WARN_FROM_FAILURES: u32 = 3;
+/// This many failed sweeps in a row are a warning in `/health`.
+pub(super) const WARN_FROM_FAILURES: u32 = 3;
 
 #[derive(Default)]
 pub struct Sweeper {
-    next_ms: i64,
+    pub(super) next_ms: i64,
     /// Whether this node published the tables at the last look.
     publishes: bool,
     /// Number of failed sweeps in a row.
@@ -102,11 +102,10 @@ impl Tables {
         if publishes {
             swept = swept.and(self.remove_unneeded(sweeper, work, now_ms).await);
         }
-        let warning = sweeper.warning_after(swept);
-        if let Some(warning) = &warning {
-            tracing::warn!("{warning}");
+        if let Err(error) = &swept {
+            tracing::warn!(%error, "cannot delete old files of open tables");
         }
-        *self.sweep_warning.lock() = warning;
+        *self.sweep_warning.lock() = sweeper.warning_after(swept);
     }
 
     pub(super) async fn remove_unneeded(

@@ -231,17 +231,29 @@ async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
     let (mut publisher, now_ms) = (Publisher::on(&mounted.node), mounted.node.now_ms());
     mounted.unmount();
     for _ in 0..WARN_AFTER_MS / RETRY_MS {
-        assert_eq!(publisher.tables.warning(), None);
+        assert_eq!(publisher.tables.warnings().concat(), "");
         publisher.update(now_ms).await;
     }
     publisher.update(now_ms).await;
-    let warning = publisher.tables.warning().expect("a warning");
+    let warning = publisher.tables.warnings().concat();
     assert!(warning.contains("default.events is out of date"), "{warning}");
     assert!(publisher.tables.known.lock()[&publisher.name].next_ms >= now_ms + PUBLISH_EVERY_MS);
 
+    // Sweeps fail too, because of a file in the place of a table's folder.
+    let tenant = storage::folder(mounted.node.dir.path()).join("default");
+    std::fs::create_dir_all(&tenant).expect("creates");
+    std::fs::write(tenant.join("events"), "").expect("writes");
+    let mut sweeper = Sweeper::default();
+    for _ in 0..sweep::WARN_FROM_FAILURES {
+        sweeper.next_ms = 0;
+        publisher.tables.sweep(&mut sweeper, &mut publisher.work).await;
+    }
+    let both = publisher.tables.warnings();
+    assert!(both.len() == 2 && both[1].contains("not being deleted"), "{both:?}");
+
     mounted.mount();
     publisher.update(now_ms).await;
-    assert_eq!(publisher.tables.warning(), None);
+    assert_eq!(publisher.tables.warnings().concat(), both[1]);
     mounted.node.router.shutdown().await;
 }
 
