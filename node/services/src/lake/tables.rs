@@ -254,7 +254,20 @@ impl Tables {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.update_warning());
         warnings.extend(self.sweep_warning.lock().clone());
+        warnings.extend(self.tenant_warning());
         warnings
+    }
+
+    /// Reports unknown tenants in `lake.tables`. They may be created later, so this is no error.
+    fn tenant_warning(&self) -> Option<String> {
+        let agreed = self.router.agreed();
+        let tenants = &agreed.state().tenants;
+        let name = self.always.iter().find(|name| !tenants.contains_key(&name.tenant))?;
+        Some(format!(
+            "`lake.tables` names {name}, but there is no tenant `{}`: create it, or correct the \
+             setting",
+            name.tenant
+        ))
     }
 
     /// Reports tables that keep failing. Programs that read them by path get old numbers, and no

@@ -442,3 +442,16 @@ async fn a_duckdb_that_would_skip_nulls_is_told_to_upgrade() {
         assert_eq!((!got.is_ok(), is_told), (is_refused, is_refused), "{agent}: {got:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_configured_table_is_a_warning_until_its_tenant_exists() {
+    let node = TestNode::start_with(|config| {
+        config.lake.tables = vec!["default.events".to_owned(), "shop.events".to_owned()];
+    })
+    .await;
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("no tenant `shop`"), "{warnings}");
+    assert!(node.post_json("/v1/tenants", &json!({"name": "shop"})).await.is_ok());
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(!warnings.contains("no tenant"), "{warnings}");
+}
