@@ -255,7 +255,22 @@ impl Tables {
         let mut warnings = Vec::from_iter(self.update_warning());
         warnings.extend(self.sweep_warning.lock().clone());
         warnings.extend(self.tenant_warning());
+        warnings.extend(self.location_warning());
         warnings
+    }
+
+    /// Reports a location that PyIceberg cuts short, if any table is in use. Percent-encoding would
+    /// not help, because PyIceberg does not decode it.
+    fn location_warning(&self) -> Option<String> {
+        let sign = self.place.location("").chars().find(|sign| matches!(sign, '#' | '?'))?;
+        let setting = if self.place.is_here() { "node.data_dir" } else { "lake.url" };
+        let is_in_use = !self.known.lock().is_empty();
+        is_in_use.then(|| {
+            format!(
+                "PyIceberg cannot read the open tables, because their path contains `{sign}`: set \
+                 `{setting}` to a path without it, such as a symbolic link to the same directory"
+            )
+        })
     }
 
     /// Reports unknown tenants in `lake.tables`. They may be created later, so this is no error.

@@ -455,3 +455,21 @@ async fn a_configured_table_is_a_warning_until_its_tenant_exists() {
     let warnings = node.get("/health").await.body["warnings"].to_string();
     assert!(!warnings.contains("no tenant"), "{warnings}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_that_pyiceberg_cannot_read_is_a_warning_once_tables_are_used() {
+    let mut node = TestNode::start_with(|config| config.node.data_dir.push_str("#1")).await;
+    let table = "/iceberg/v1/namespaces/default/tables/events";
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(!warnings.contains("PyIceberg"), "{warnings}");
+    assert!(node.get(table).await.is_ok());
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("contains `#`: set `node.data_dir`"), "{warnings}");
+
+    // The advice works.
+    let link = node.dir().join("link");
+    std::os::unix::fs::symlink(&node.config.node.data_dir, &link).expect("links");
+    node.restart_with(|config| config.node.data_dir = link.display().to_string()).await;
+    let loaded = node.get(table).await;
+    assert!(loaded.is_ok() && !loaded.body.to_string().contains("data#1"), "{loaded:?}");
+}
