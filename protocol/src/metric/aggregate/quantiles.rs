@@ -1,5 +1,6 @@
 //! Quantiles by DDSketch (Masson, Rim, Lee: "DDSketch", VLDB 2019) with alpha 0.01: values are
-//! counted in logarithmic bins, so that every quantile is within 1 % of the true value.
+//! counted in logarithmic bins, so that every quantile is within 1 % of the true value. The
+//! exception is values between -1e-9 and 1e-9, which all count as zero.
 //!
 //! The mapping from values to bins is that of the crate `sketches-ddsketch` with its default
 //! configuration. Windows store bins, not sketch objects. Unlike that crate we never collapse bins:
@@ -13,7 +14,7 @@ use sketches_ddsketch::Config;
 
 pub use bins::Quantiles;
 
-/// Maximum relative error of a quantile.
+/// Maximum relative error of a quantile, apart from values that count as zero.
 pub const QUANTILE_RELATIVE_ERROR: f64 = 0.01;
 
 /// Number of leading mantissa bits that select an entry of the logarithm table.
@@ -94,7 +95,7 @@ pub fn key_of_bin(bin: i32) -> i32 {
 }
 
 /// The value that represents a bin. It is within [`QUANTILE_RELATIVE_ERROR`] of every value in the
-/// bin.
+/// bin, except for bin 0.
 pub fn value_of_bin(bin: i32) -> f64 {
     if bin == 0 {
         return 0.0;
