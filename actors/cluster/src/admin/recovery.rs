@@ -60,7 +60,8 @@ pub struct ShardLoss {
     /// Events counted in this node's copy.
     pub events: u64,
     /// Additional events that the shard's last leader had counted. `None` if this node has not
-    /// heard from that leader since it started.
+    /// heard from that leader since it started. Not all of them need be lost: a follower counts an
+    /// entry only when it hears that it is committed, but a recovery commits its whole log.
     pub missing: Option<u64>,
     /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy.
     pub as_of_ms: Option<i64>,

@@ -22,8 +22,19 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
         "{nothing:?}"
     );
     // An ack only guarantees that an event is on two of the three nodes; this test needs it on all
-    // three.
-    may_lose(&test, 0, 1).await?;
+    // three, and counted there. `may_lose` allows for some lag.
+    let written = may_lose(&test, 0, 1).await?;
+    let counted = test.fleet.until("all replicas have counted everything", PATIENCE, async || {
+        let cluster = test.fleet.cluster(0).await.map_err(|error| format!("{error:#}"))?;
+        let has_caught_up = (0..usize::from(SHARDS)).all(|shard| {
+            let last = written["shards"][shard]["last_log"].as_u64();
+            let mut replicas =
+                cluster["shards"][shard]["replicas"].as_array().into_iter().flatten();
+            replicas.all(|replica| replica["applied"].as_u64() >= last)
+        });
+        if has_caught_up { Ok(()) } else { Err(cluster.to_string()) }
+    });
+    counted.await?;
     for node in [1, 2] {
         test.fleet.nodes[node].kill().await?;
         let kept = test.fleet.dir().join(format!("kept-{node}"));

@@ -5568,8 +5568,8 @@ export interface components {
             fate: components["schemas"]["ShardFate"];
             /**
              * Format: int64
-             * @description Number of events that the last leader had counted but this node's replica lacks. Null if
-             *     this node has not heard from that leader since it started.
+             * @description Number of events that the last leader had counted but this node's replica has not. Null if
+             *     this node has not heard from that leader since it started. Any in its log are kept.
              */
             missing: number | null;
             /**

@@ -77,8 +77,8 @@ struct RecoveredShard {
     on: Vec<String>,
     /// Number of events in this node's replica.
     events: u64,
-    /// Number of events that the last leader had counted but this node's replica lacks. Null if
-    /// this node has not heard from that leader since it started.
+    /// Number of events that the last leader had counted but this node's replica has not. Null if
+    /// this node has not heard from that leader since it started. Any in its log are kept.
     #[schema(required)]
     missing: Option<u64>,
     /// Time up to which this node's replica is known to be complete. Null if it has no replica.

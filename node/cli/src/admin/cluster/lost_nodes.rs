@@ -284,7 +284,14 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
             recovered.node,
             numbers(&here)
         ));
-        text.push_str(&format!("Known to be missing: {missing} events.\n"));
+        if missing == 0 {
+            text.push_str("Known to be missing: 0 events.\n");
+        } else {
+            text.push_str(&format!(
+                "Up to {missing} events that their leaders had counted are missing. Any that have \
+                 reached this node's log are kept.\n"
+            ));
+        }
         if unheard > 0 {
             text.push_str(&format!(
                 "Unknown for {unheard} of them: {} has not heard from their leaders since it \
@@ -371,7 +378,7 @@ mod tests {
         for part in [
             "Unreachable: n2, n3.",
             "3 shards continue with the replica on n1 (0-2): 155 events.",
-            "Known to be missing: 7 events.",
+            "Up to 7 events that their leaders had counted are missing.",
             "Unknown for 1 of them",
             "after 2026-01-01T12:00:00Z may be missing",
             "1 shard has to continue elsewhere (3): afterwards, run this command on n4",
