@@ -6,19 +6,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tallymesh_peer::{Lane, PeerError, Refusal, RefusalCode, RpcKind};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::ClusterContext;
 use tallymesh_replica::local::OtherCopies;
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::shard::Shard;
+use tokio::time::Instant;
 
-use super::messages::Ask;
+use super::messages::{self, Ask};
 use super::{Cluster, Route};
 
 /// How long a node may take to send a history file before the next node is tried.
 const SENT_WITHIN: Duration = Duration::from_secs(10);
-/// What a node says if it has no copy of a history file. Nodes compare this text.
+/// What a node says if it has no copy of a history file. Older builds have no code for that and
+/// compare this text, so it must not change.
 pub(crate) const NO_SUCH_FILE: &str = "there is no such file here";
 
 impl Cluster {
@@ -27,11 +30,19 @@ impl Cluster {
     /// # Errors
     /// It did not answer, so it may have one.
     pub async fn copy_at(&self, member: u64, name: &str) -> Result<Option<Bytes>, String> {
-        match self.ask(member, Ask::HistoryFile { name: name.to_owned() }, SENT_WITHIN).await {
-            Err(why) if why.ends_with(NO_SUCH_FILE) => Ok(None),
-            copy => copy.map(Some),
+        let ask = Ask::HistoryFile { name: name.to_owned() };
+        let body = messages::to_bytes(ask).map_err(|e| e.to_string())?;
+        let deadline = Instant::now() + SENT_WITHIN;
+        match self.call(member, RpcKind::Metadata, Lane::Normal, body, deadline).await {
+            Err(PeerError::Refused { refusal, .. }) if means_no_copy(&refusal) => Ok(None),
+            copy => copy.map(Some).map_err(|e| e.to_string()),
         }
     }
+}
+
+fn means_no_copy(refusal: &Refusal) -> bool {
+    let from_older_build = refusal.code == RefusalCode::Failed && refusal.detail == NO_SUCH_FILE;
+    refusal.code == RefusalCode::NoCopy || from_older_build
 }
 
 impl OtherCopies for Cluster {
@@ -71,5 +82,15 @@ impl ClusterContext for Cluster {
 
     fn identities(&self, tenant: &Tenant) -> Option<IdentityKeys> {
         self.state().tenants.get(tenant).map(|record| record.identities())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_builds_can_still_say_that_they_have_no_copy() {
+        assert!(means_no_copy(&Refusal::new(RefusalCode::Failed, "there is no such file here")));
     }
 }

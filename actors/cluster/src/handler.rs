@@ -285,7 +285,8 @@ impl Cluster {
                 Ok(rows.await.into())
             }
             Ask::HistoryFile { name } => {
-                local.file_here(&name).map_err(failed)?.ok_or_else(|| failed(NO_SUCH_FILE))
+                let copy = local.file_here(&name).map_err(failed)?;
+                copy.ok_or_else(|| Refusal::new(RefusalCode::NoCopy, NO_SUCH_FILE))
             }
             Ask::Tables { asked } => services.tables(asked).await.map_err(failed),
             Ask::Profiles { shard, tenant, people } => {

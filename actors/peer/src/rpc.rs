@@ -108,6 +108,9 @@ pub enum RefusalCode {
     /// The data that the peer received does not match its checksum. Older builds read this as
     /// [`Self::Failed`].
     Damaged = 8,
+    /// The peer is certain that it has no copy of the requested file. Older builds read this as
+    /// [`Self::Failed`].
+    NoCopy = 9,
 }
 
 impl RefusalCode {
@@ -120,6 +123,7 @@ impl RefusalCode {
             Self::Stopped,
             Self::Removed,
             Self::Damaged,
+            Self::NoCopy,
         ]
         .into_iter()
         .find(|code| *code as u8 == number)

@@ -200,7 +200,8 @@ fn send_failure(error: &PeerError, began: Instant) -> SendFailure {
             RefusalCode::Invalid
             | RefusalCode::Stopped
             | RefusalCode::Failed
-            | RefusalCode::Damaged => SendFailure::Permanent,
+            | RefusalCode::Damaged
+            | RefusalCode::NoCopy => SendFailure::Permanent,
         },
     }
 }

@@ -103,3 +103,18 @@ async fn what_is_uploaded_does_not_change_with_the_disk_after_it_was_verified() 
     assert_eq!(verified[0], 7);
     node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_node_that_knows_a_file_says_that_it_has_no_copy() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    let holder = nodes[0].router.cluster().expect("a member").me();
+    let cluster = nodes[1].router.cluster().expect("a member");
+    cluster.copy_at(holder, NAME).await.expect_err("it cannot tell");
+    nodes[0].apply(ShardId(0), adding()).await;
+    assert_eq!(cluster.copy_at(holder, NAME).await, Ok(Some(Bytes::from(NAME))));
+    // The replica drops its copy, and the store never got one.
+    nodes[0].apply(ShardId(0), Move::Store { name: NAME.to_owned(), class: None }).await;
+    assert_eq!(cluster.copy_at(holder, NAME).await, Ok(None));
+    Node::stop_all(&nodes).await;
+}
