@@ -129,7 +129,7 @@ async fn a_damaged_replica_gives_way_to_a_good_one_or_begins_empty() -> Result<(
     let events = fleet.cluster(1).await?["shards"][0]["events"].clone();
     ensure!(events.as_u64() > Some(0), "{events}");
     // Shard 0 has one good replica left, and shard 1 has none. A directory in the place of the next
-    // manifest keeps the first from simply being rebuilt.
+    // manifest keeps the first node from simply rebuilding them.
     let obstacles =
         [0, 1].map(|shard| fleet.nodes[0].data_dir.join(format!("shards/{shard}/snapshot.tmp")));
     for (node, shards) in [(0, 0..2), (1, 1..2)] {
@@ -151,6 +151,9 @@ async fn a_damaged_replica_gives_way_to_a_good_one_or_begins_empty() -> Result<(
         });
         planned.await?;
     }
+    // Nobody can rebuild shard 1 now. If the first node starts it empty, the directory would stop
+    // it at its first snapshot, and it would be given up again.
+    std::fs::remove_dir(&obstacles[1])?;
     let recover = async |node: usize, give_up: bool| {
         let body = json!({"lost": ["n3"], "give_up": give_up});
         fleet.http.post(&fleet.nodes[node], RECOVER, &body, PATIENCE).await
