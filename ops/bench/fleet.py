@@ -4,13 +4,14 @@
     ops/bench/fleet.py target/release/tallymesh cost --events 1000000
     ops/bench/fleet.py target/release/tallymesh back --events 6000000
     ops/bench/fleet.py target/release/tallymesh rejoin --events 6000000 --offer 100000 --set peer.bulk_rate=32MiB
+    ops/bench/fleet.py target/release/tallymesh restart --sync-ms 150
     ops/bench/fleet.py target/release/tallymesh upgrade --old ../older/target/release/tallymesh
 
 cost: one node alone, three nodes with one copy of each shard, and three with three, each on new directories; the same events go through one of the nodes, and the
 CPU of all of them is read. back: of three nodes with three copies one is killed, the events come, it is started again; then it is killed and wiped, and takes a
 new place. Timed until every shard has all three copies and none lacks an entry. upgrade: three nodes of an older build take events all the time; one is restarted
 with the newer build, goes back to the older, and then all are restarted with the newer, one by one; in the end every node has to have counted every event once.
-rejoin: like back, but events keep coming while the node catches up.
+rejoin: like back, but events keep coming while the node catches up. restart: each node in turn gets SIGTERM and is started again while events come.
 """
 
 import argparse
@@ -257,6 +258,41 @@ def counted(port):
     return answer["data"][0]["values"]["count"]
 
 
+def check_counts(fleet, writers):
+    fleet.wait_until_whole()
+    counts = [counted(port) for port in fleet.http]
+    print(f"{writers.acked} events acked, {writers.attempts_failed} attempts failed; counted at the nodes: {counts}")
+    if counts != [writers.acked] * len(counts):
+        raise SystemExit("events were lost or counted twice")
+
+
+def restart(binary, args):
+    def in_turn(fleet):
+        fleet.wait_until_whole()
+        writers = Writers(fleet)
+        try:
+            time.sleep(args.settle)
+            print(f"longest time without an ack: {writers.take_gap():.2f} s while nothing happens", flush=True)
+            for n in range(len(fleet.processes)):
+                fleet.processes[n].terminate()
+                fleet.processes[n].wait(STOP_WITHIN_S)
+                fleet.start(n)
+                fleet.wait_until_whole(Writers.LAG_MAX)
+                leaving = writers.take_gap()
+                time.sleep(2 * args.settle)
+                print(f"n{n + 1}: {leaving:.2f} s while it restarts, {writers.take_gap():.2f} s while it gets its shards back", flush=True)
+        finally:
+            writers.stop()
+        check_counts(fleet, writers)
+
+    with tempfile.TemporaryDirectory() as directory:
+        if args.sync_ms:
+            source, library = pathlib.Path(__file__).with_name("slow-sync.c"), f"{directory}/slow-sync.so"
+            subprocess.run(["cc", "-shared", "-fPIC", f"-DSYNC_MS={args.sync_ms}", source, "-o", library], check=True)
+            os.environ["LD_PRELOAD"] = library
+        with_fleet(binary, 3, 3, in_turn, args.set)
+
+
 def upgrade(binary, args):
     if args.old is None:
         raise SystemExit("--old is missing: the build to upgrade from")
@@ -281,11 +317,7 @@ def upgrade(binary, args):
             print(f"n3 killed and started: whole; longest time without an ack {writers.take_gap():.2f} s", flush=True)
         finally:
             writers.stop()
-        fleet.wait_until_whole()
-        counts = [counted(port) for port in fleet.http]
-        print(f"{writers.acked} events acked, {writers.attempts_failed} attempts failed; counted at the nodes: {counts}")
-        if counts != [writers.acked] * len(counts):
-            raise SystemExit("events were lost or counted twice")
+        check_counts(fleet, writers)
 
     with_fleet(old, 3, 3, by_and_by)
 
@@ -331,16 +363,17 @@ def rejoin(binary, args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=pathlib.Path, help="a release build")
-    parser.add_argument("what", choices=["cost", "back", "rejoin", "upgrade"])
+    parser.add_argument("what", choices=["cost", "back", "rejoin", "restart", "upgrade"])
     parser.add_argument("--old", type=pathlib.Path, help="upgrade: the build to begin with")
     parser.add_argument("--stream", default="sparse", choices=["sparse", "dense"])
     parser.add_argument("--events", type=int, default=1_000_000)
     parser.add_argument("--batch", type=int, default=10_000)
     parser.add_argument("--settle", type=float, default=5, help="seconds between the fleet's founding and the first event")
     parser.add_argument("--offer", type=int, default=100_000, help="rejoin: events a second while the node catches up")
-    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="rejoin: a setting of all nodes")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="rejoin, restart: a setting of all nodes")
+    parser.add_argument("--sync-ms", type=int, default=0, help="restart: makes each sync this much slower (Linux, needs cc)")
     args = parser.parse_args()
-    {"cost": cost, "back": back, "rejoin": rejoin, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
+    {"cost": cost, "back": back, "rejoin": rejoin, "restart": restart, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
 
 
 if __name__ == "__main__":
