@@ -32,29 +32,33 @@ pub struct StopReason {
 #[derive(Debug)]
 struct Stopped {
     why: String,
-    /// Whether the replica may restart, because the data on disk is intact as far as is known.
-    may_restart: bool,
-    /// The entry that panicked.
-    entry: Option<u64>,
-    /// Whether the failure was in this replica, and not in the log that all shards share.
-    is_own: bool,
-    /// Whether its files are at fault, so that a snapshot of another replica may mend it.
-    is_damaged: bool,
-    met_obstacle: bool,
+    cause: Cause,
     at: Instant,
 }
 
-impl Stopped {
-    fn new(why: &dyn Display, may_restart: bool) -> Self {
-        let (why, at) = (why.to_string(), Instant::now());
-        Self {
-            why,
-            may_restart,
-            entry: None,
-            is_own: true,
-            is_damaged: false,
-            met_obstacle: false,
-            at,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// Its actor panicked, or openraft ended it.
+    Crash,
+    Obstacle,
+    /// The failure was in the log that all shards share, and not in this replica.
+    WriterLost,
+    /// Applying this entry panicked.
+    Panic(u64),
+    /// Applying this entry panicked again after a restart.
+    RepeatedPanic(u64),
+    /// Its files are at fault, so a snapshot of another replica may mend it.
+    Damage,
+    /// Anything else that reopening would not mend.
+    Fatal,
+}
+
+impl Cause {
+    /// Whether the replica may restart, because the data on disk is intact as far as is known.
+    fn may_restart(self) -> bool {
+        match self {
+            Self::Crash | Self::Obstacle | Self::WriterLost | Self::Panic(_) => true,
+            Self::RepeatedPanic(_) | Self::Damage | Self::Fatal => false,
         }
     }
 }
@@ -89,7 +93,7 @@ impl StopReason {
     /// Returns the consecutive failures, including the one that stopped this replica. A lost log
     /// writer does not count as a failure of the shard.
     fn failures(&self) -> Failures {
-        let stopped = self.stopped.get().filter(|stopped| stopped.is_own);
+        let stopped = self.stopped.get().filter(|stopped| stopped.cause != Cause::WriterLost);
         stopped.map_or(self.failures, |stopped| {
             self.failures.after_run(stopped.at.saturating_duration_since(self.began))
         })
@@ -105,24 +109,25 @@ impl StopReason {
     /// Whether the replica may be opened again now. The pause grows with each failure in a row.
     pub fn is_due(&self) -> bool {
         self.stopped.get().is_none_or(|stopped| {
-            !stopped.is_own || stopped.at.elapsed() >= self.failures().restart_delay()
+            stopped.cause == Cause::WriterLost
+                || stopped.at.elapsed() >= self.failures().restart_delay()
         })
     }
 
     /// Stops the replica for good. Logged as an error, because the operator needs to know the file
     /// and the offset.
     pub fn set(&self, error: &dyn Display) {
-        self.note(Stopped::new(error, false));
+        self.note(Cause::Fatal, error);
     }
 
     /// Like [`Self::set`], because its files cannot be read.
     pub fn set_damaged(&self, error: &dyn Display) {
-        self.note(Stopped { is_damaged: true, ..Stopped::new(error, false) });
+        self.note(Cause::Damage, error);
     }
 
     /// Stops the replica until the next attempt: it met an obstacle, but its data is intact.
     pub fn set_temporary(&self, error: &dyn Display) {
-        self.note(Stopped { met_obstacle: true, ..Stopped::new(error, true) });
+        self.note(Cause::Obstacle, error);
     }
 
     /// Calls [`Self::set_temporary`] if the error is an obstacle. Later reasons are then ignored.
@@ -135,41 +140,45 @@ impl StopReason {
     /// Like [`Self::set`]. But after an obstacle, or if only the log's writer was lost, the replica
     /// may restart, because the files are as intact as after a crash.
     pub fn set_by_storage(&self, error: &StorageError) {
-        self.set_if_obstacle(error);
-        let has_lost_writer = matches!(error, StorageError::WriterLost);
-        self.note(Stopped {
-            is_own: !has_lost_writer,
-            is_damaged: error.is_damage(),
-            ..Stopped::new(error, has_lost_writer)
-        });
+        let cause = match error {
+            StorageError::WriterLost => Cause::WriterLost,
+            _ if error.obstacle().is_some() => Cause::Obstacle,
+            _ if error.is_damage() => Cause::Damage,
+            _ => Cause::Fatal,
+        };
+        self.note(cause, error);
     }
 
     pub fn actor_panicked(&self) {
-        self.note(Stopped::new(&"its actor panicked", true));
+        self.note(Cause::Crash, &"its actor panicked");
     }
 
     /// Records that openraft ended the group without a fault of the disk or the state.
     pub fn ended_by_itself(&self, error: &dyn Display) {
-        self.note(Stopped::new(error, true));
+        self.note(Cause::Crash, error);
     }
 
     /// Records that applying an entry panicked. The replica restarts once. If the same entry panics
     /// again, the replica stays stopped, because the entry would panic every time.
     pub fn entry_panicked(&self, entry: u64) {
-        let is_again = self.panicked_at == Some(entry);
-        let again = if is_again { ", and again after a restart: it stays stopped" } else { "" };
-        self.note(Stopped {
-            entry: Some(entry),
-            ..Stopped::new(&format!("applying entry {entry} panicked{again}"), !is_again)
-        });
+        let (cause, again) = if self.panicked_at == Some(entry) {
+            (Cause::RepeatedPanic(entry), ", and again after a restart: it stays stopped")
+        } else {
+            (Cause::Panic(entry), "")
+        };
+        self.note(cause, &format!("applying entry {entry} panicked{again}"));
     }
 
-    fn note(&self, stopped: Stopped) {
-        let (why, may_restart) = (stopped.why.clone(), stopped.may_restart);
-        if self.stopped.set(stopped).is_err() {
+    fn cause(&self) -> Option<Cause> {
+        self.stopped.get().map(|stopped| stopped.cause)
+    }
+
+    fn note(&self, cause: Cause, why: &dyn Display) {
+        let why = why.to_string();
+        if self.stopped.set(Stopped { why: why.clone(), cause, at: Instant::now() }).is_err() {
             return;
         }
-        let then = if may_restart { ", and will restart" } else { "" };
+        let then = if cause.may_restart() { ", and will restart" } else { "" };
         // The metadata group has a number beyond those of the shards.
         if usize::from(self.shard.0) < SHARDS_MAX {
             tracing::error!(shard = self.shard.0, error = why, "shard stopped{then}");
@@ -201,22 +210,25 @@ impl StopReason {
 
     /// Whether the replica has stopped and may be opened again.
     pub fn may_restart(&self) -> bool {
-        self.stopped.get().is_some_and(|stopped| stopped.may_restart)
+        self.cause().is_some_and(Cause::may_restart)
     }
 
     /// Why the replica has stopped, if that was an obstacle.
     pub fn obstacle(&self) -> Option<String> {
-        self.stopped.get().filter(|stopped| stopped.met_obstacle).map(|it| it.why.clone())
+        self.stopped.get().filter(|it| it.cause == Cause::Obstacle).map(|it| it.why.clone())
     }
 
     /// Whether the replica has stopped because its files cannot be read.
     pub fn is_damaged(&self) -> bool {
-        self.stopped.get().is_some_and(|stopped| stopped.is_damaged)
+        self.cause() == Some(Cause::Damage)
     }
 
     /// The entry that panicked and stopped the replica.
     pub fn entry(&self) -> Option<u64> {
-        self.stopped.get()?.entry
+        match self.cause()? {
+            Cause::Panic(entry) | Cause::RepeatedPanic(entry) => Some(entry),
+            _ => None,
+        }
     }
 
     /// Whether a panic left an entry partly applied, so that the state must not be used. Has to be
@@ -227,7 +239,7 @@ impl StopReason {
 
     /// Whether the replica stopped at an entry that panics every time.
     pub fn is_poisoned(&self) -> bool {
-        self.stopped.get().is_some_and(|stopped| stopped.entry.is_some() && !stopped.may_restart)
+        matches!(self.cause(), Some(Cause::RepeatedPanic(_)))
     }
 
     /// The error for callers of a stopped replica. `fallback` is used if no reason was recorded.
