@@ -23,7 +23,7 @@ use tallymesh_replica::LocalOptions;
 use tallymesh_replica::raft::{Blocking, Membership, Peer, SnapshotPosition, first_log_id};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::dir_lock::DirLock;
-use tallymesh_storage::disk::replace_file;
+use tallymesh_storage::disk::{replace_file, unless_missing};
 use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::shard::ShardOptions;
 
@@ -90,10 +90,7 @@ pub(in crate::router) fn check_whole(options: &NodeOptions) -> Result<(), StartE
 /// Returns the name of an entry in the directory that is not in `IGNORED_NAMES`, or `None` if there
 /// is no such entry.
 fn occupant(dir: &Path) -> std::io::Result<Option<String>> {
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        entries => entries?,
-    };
+    let Some(entries) = unless_missing(std::fs::read_dir(dir))? else { return Ok(None) };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if !IGNORED_NAMES.contains(&name.as_str()) {
@@ -153,12 +150,9 @@ impl Restoring {
                     disk.remove(&dir.join(name))
                         .map_err(|e| StorageError::io("remove", dir.join(name), e))?;
                 }
-                match std::fs::remove_dir_all(dir.join("log")) {
-                    Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                        return Err(StorageError::io("empty", dir.join("log"), error).into());
-                    }
-                    _ => note,
-                }
+                unless_missing(std::fs::remove_dir_all(dir.join("log")))
+                    .map_err(|e| StorageError::io("empty", dir.join("log"), e))?;
+                note
             }
             None => {
                 let note = Note {

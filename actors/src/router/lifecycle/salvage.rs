@@ -25,6 +25,7 @@ use tallymesh_replica::raft::recovery::make_only_voter;
 use tallymesh_replica::raft::{Blocking, Peer};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::dir_lock::DirLock;
+use tallymesh_storage::disk::unless_missing;
 use tallymesh_storage::wal::{LogRemains, Wal, WalOptions, WalThread};
 
 use super::start::NEW_LOG;
@@ -220,8 +221,6 @@ fn rename(options: &LocalOptions, from: &Path, to: &Path) -> Result<(), StorageE
 }
 
 fn remove_dir(dir: &Path) -> Result<(), StorageError> {
-    match std::fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(|e| StorageError::io("remove", dir, e)),
-    }
+    unless_missing(std::fs::remove_dir_all(dir)).map_err(|e| StorageError::io("remove", dir, e))?;
+    Ok(())
 }

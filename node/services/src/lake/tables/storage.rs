@@ -5,7 +5,6 @@
 //! while a client is still reading it.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_storage::disk::unless_missing;
 use tallymesh_storage::windows::KeptFile;
 
 use crate::config::data_dir::TABLES;
@@ -153,11 +153,7 @@ impl TableStorage {
             return store.read(name).await;
         }
         let path = folder(&self.data_dir).join(name);
-        on_disk(move || match std::fs::read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            read => read.map(|bytes| Some(bytes.into())),
-        })
-        .await
+        on_disk(move || unless_missing(std::fs::read(path).map(Bytes::from))).await
     }
 
     /// Whether a file is there.
@@ -194,10 +190,7 @@ impl TableStorage {
         on_disk(move || {
             let (mut found, mut folders) = (Vec::new(), vec![from]);
             while let Some(folder) = folders.pop() {
-                let entries = match std::fs::read_dir(&folder) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    entries => entries?,
-                };
+                let Some(entries) = unless_missing(std::fs::read_dir(&folder))? else { continue };
                 for entry in entries {
                     let path = entry?.path();
                     if path.is_dir() {
@@ -247,11 +240,7 @@ impl TableStorage {
             return store.delete(name).await;
         }
         let path = folder(&self.data_dir).join(name);
-        on_disk(move || match std::fs::remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        })
-        .await
+        on_disk(move || unless_missing(std::fs::remove_file(path)).map(drop)).await
     }
 }
 
