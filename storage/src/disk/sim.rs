@@ -199,6 +199,11 @@ impl SimDisk {
         self.state.lock().faults.denies_removals = denies;
     }
 
+    /// While this is set, reading from an open file fails for lack of permission, as it can on NFS.
+    pub fn deny_reads(&self, denies: bool) {
+        self.state.lock().faults.denies_reads = denies;
+    }
+
     /// Runs `work`, in which only the `nth` file to be opened, counted from 0, lacks a descriptor.
     /// `None` if it did not open so many.
     pub fn with_failed_open<T>(&self, nth: u64, work: impl FnOnce() -> T) -> Option<T> {
@@ -495,6 +500,9 @@ impl ReadAt for SimFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.state()?;
         state.begin_read()?;
+        if state.faults.denies_reads {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         let bytes = state.inodes.get(&self.inode).ok_or_else(not_found)?.cached();
         let end = (offset as usize).checked_add(buffer.len()).ok_or(io::ErrorKind::InvalidInput)?;
         buffer

@@ -22,7 +22,7 @@ use crate::dedup::{INSERT_CHUNK, SeenCold};
 use crate::profiles::ProfilesApplied;
 use crate::raw::BatchToStore;
 use crate::windows::Row;
-use crate::{StorageError, fail_point};
+use crate::{Obstacle, StorageError, fail_point};
 use requests::RequestKey;
 
 /// Maximum distance of an event time from 1970. Parts with events beyond it are refused, so that
@@ -70,7 +70,7 @@ pub enum ApplyError {
     #[error("entry {index}: {source}")]
     Command { index: u64, source: CommandError },
     #[error("entry {index}: looking for old event ids: {detail}")]
-    Disk { index: u64, detail: String },
+    Disk { index: u64, detail: String, obstacle: Option<Obstacle> },
 }
 
 fn aligned(command: &[u8]) -> Bytes {
@@ -133,8 +133,11 @@ impl ShardState {
             CommandBody::Batches(parts) => {
                 let looked_up =
                     parts.iter().map(|part| self.look_up(*part)).collect::<Result<Vec<_>, _>>();
-                let parts =
-                    looked_up.map_err(|e| ApplyError::Disk { index, detail: e.to_string() })?;
+                let parts = looked_up.map_err(|e| ApplyError::Disk {
+                    index,
+                    detail: e.to_string(),
+                    obstacle: e.obstacle(),
+                })?;
                 // A retried request keeps its first counts, but gets the index of this entry.
                 let in_entry = |outcome| AppendOutcome { index, ..outcome };
                 applied.parts = parts

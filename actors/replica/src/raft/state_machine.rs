@@ -338,6 +338,9 @@ impl StateMachine {
         let stop = &self.snapshots.stop;
         match std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))) {
             Ok(Ok(outcome)) => return Ok(outcome),
+            Ok(Err(error @ ApplyError::Disk { obstacle: Some(_), .. })) => {
+                stop.set_temporary(&error);
+            }
             Ok(Err(error @ ApplyError::Disk { .. })) => stop.set_damaged(&error),
             Ok(Err(error)) => stop.set(&error),
             // [`StopOnUnwind`] has recorded the panic. The state is not used any more.

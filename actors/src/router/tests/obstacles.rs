@@ -89,3 +89,34 @@ fn backup_of_a_shard_continues_with_its_reopened_replica() {
         router.shutdown().await;
     });
 }
+
+#[test]
+fn replica_reopens_if_it_could_not_look_up_old_ids() {
+    let disk = SimDisk::new();
+    let start_on = async |disk: &SimDisk| {
+        let clock = Arc::new(VirtualClock { start: Instant::now() });
+        let mut options = options(Arc::new(disk.clone()), clock, Path::new("/data"), 1);
+        // The ids do not fit, so they are looked up on the disk after a restart.
+        options.dedup_memory_bytes = 64 << 10;
+        start::start(options, Blocking::Inline, None).await.expect("starts")
+    };
+    let events = || vec![(SHARD, batch(0..5_000))];
+    run(async {
+        let router = start_on(&disk).await;
+        assert!(router.append(events(), TIMEOUT).await[0].is_ok());
+        router.capture_shard(SHARD, TIMEOUT).await.expect("saves");
+        router.shutdown().await;
+    });
+    run(async {
+        let router = start_on(&disk).await;
+        disk.deny_reads(true);
+        let mend = async {
+            until("it stops", || router.status()[0].stopped.is_some()).await;
+            disk.deny_reads(false);
+            until("it reopens", || router.status()[0].stopped.is_none()).await;
+        };
+        let _ = tokio::join!(router.append(events(), TIMEOUT), mend);
+        assert_eq!(counts(&router).await, BTreeMap::from([(0, 5_000)]));
+        router.shutdown().await;
+    });
+}

@@ -13,6 +13,7 @@ pub(super) struct Faults {
     pub lies: bool,
     pub lacks_descriptors: bool,
     pub denies_removals: bool,
+    pub denies_reads: bool,
     /// Number of files that are opened before one fails to.
     pub opens_left: Option<u64>,
     pub capacity_bytes: Option<u64>,
