@@ -5,6 +5,7 @@
 //! it fails, the system may have dropped the data, and the next one would report success.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -49,14 +50,20 @@ impl Waiter {
     }
 
     /// Calls `attempt` until it succeeds, fails for another reason, or the wait is given up.
-    pub fn retry<T>(&mut self, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    /// `path` tells operators where to look.
+    pub fn retry<T>(
+        &mut self,
+        path: &Path,
+        mut attempt: impl FnMut() -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut outcome = attempt();
         let Some(pause) = self.pause.as_mut().filter(|_| outcome.is_err()) else { return outcome };
         while let Err(error) = &outcome
             && let Some(obstacle) = Obstacle::of(error)
         {
             if self.current.replace(Some(obstacle)) != Some(obstacle) {
-                tracing::error!(%error, "the log waits, because {obstacle}");
+                let path = path.display();
+                tracing::error!(%error, %path, "the log waits, because {obstacle}");
             }
             if !pause() {
                 break;

@@ -58,12 +58,12 @@ pub(super) fn create(
     let place = Place { segment, offset: SEGMENT_HEADER_BYTES as u32 };
     format::encode(&mut bytes, place, &checkpoint_head(place.offset), &[], checkpoint);
     let mut make = || {
-        let mut file = waiter.retry(|| disk.create(&temporary))?;
-        waiter.retry(|| file.append(&bytes))?;
+        let mut file = waiter.retry(&temporary, || disk.create(&temporary))?;
+        waiter.retry(&temporary, || file.append(&bytes))?;
         file.sync()?;
-        waiter.retry(|| disk.rename(&temporary, &path))?;
-        waiter.retry(|| disk.sync_dir(dir))?;
-        waiter.retry(|| newest::mark(disk, dir, segment))?;
+        waiter.retry(&path, || disk.rename(&temporary, &path))?;
+        waiter.retry(dir, || disk.sync_dir(dir))?;
+        waiter.retry(dir, || newest::mark(disk, dir, segment))?;
         Ok(file)
     };
     let file = make().map_err(|e| StorageError::io("make", &path, e))?;

@@ -350,9 +350,10 @@ impl WalWriter {
                 true => file.append(records),
                 false => file.append_cold(records),
             };
-            self.waiter.retry(append).map_err(|e| {
-                StorageError::io("append to", segment::path(&self.dir, self.number), e)
-            })?;
+            let path = segment::path(&self.dir, self.number);
+            self.waiter
+                .retry(&path, append)
+                .map_err(|e| StorageError::io("append to", &path, e))?;
             self.open.len = self.end;
             let is_small = records.len() <= self.options.ahead_bytes / AHEAD_BATCHES_MIN;
             self.buffer.clear();
@@ -457,10 +458,10 @@ impl WalWriter {
             for segment in self.closed.drain(..dead) {
                 let path = segment::path(&self.dir, segment.number);
                 self.waiter
-                    .retry(|| self.disk.remove(&path))
+                    .retry(&path, || self.disk.remove(&path))
                     .map_err(|e| StorageError::io("remove", &path, e))?;
                 self.waiter
-                    .retry(|| self.disk.sync_dir(&self.dir))
+                    .retry(&self.dir, || self.disk.sync_dir(&self.dir))
                     .map_err(|e| StorageError::io("sync", &self.dir, e))?;
                 removed += 1;
             }

@@ -92,7 +92,8 @@ fn only_obstacles_are_waited_for() {
     let mut waiter = Waiter::new(Arc::default());
     waiter.pause = Some(Box::new(|| true));
     let mut attempts = [Err(StorageFull), Err(QuotaExceeded), Err(Other), Ok(())].into_iter();
-    let outcome = waiter.retry(|| attempts.next().unwrap().map_err(io::Error::from));
+    let outcome =
+        waiter.retry("/log".as_ref(), || attempts.next().unwrap().map_err(io::Error::from));
     assert_eq!(outcome.unwrap_err().kind(), Other);
 }
 
