@@ -68,6 +68,8 @@ pub enum Obstacle {
     Memory,
     #[error("the node lacks permissions in its data directory")]
     Permission,
+    #[error("a file has reached the node's size limit (ulimit -f, LimitFSIZE=)")]
+    FileSize,
 }
 
 impl Obstacle {
@@ -78,6 +80,7 @@ impl Obstacle {
             (OutOfMemory, _) => Some(Self::Memory),
             (PermissionDenied, _) => Some(Self::Permission),
             (_, Some(Errno::MFILE | Errno::NFILE)) => Some(Self::Descriptors),
+            (_, Some(Errno::FBIG)) => Some(Self::FileSize),
             _ => None,
         }
     }

@@ -101,8 +101,9 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
         end_with(parent)?;
     }
     let config = configured(&args.sources()).map_err(|e| CliError::Usage(e.to_string()))?;
-    logs::start(&config.logs).map_err(CliError::Failed)?;
     let deaf = |e| CliError::Failed(format!("cannot listen for signals: {e}"));
+    ignore_file_size_signal().map_err(deaf)?;
+    logs::start(&config.logs).map_err(CliError::Failed)?;
     ignore_reload_signals().map_err(deaf)?;
     // This listens before the node is ready, so that no signal after that can kill it.
     let mut stop = std::pin::pin!(interrupted());
@@ -119,6 +120,13 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
     stop.await.map_err(deaf)?;
     node.shutdown().await;
     Ok(())
+}
+
+/// Makes a write beyond `ulimit -f` fail instead of killing the node. The signal is not logged,
+/// because stderr may be the file that is too large.
+fn ignore_file_size_signal() -> std::io::Result<()> {
+    // The handler stays installed after its stream is dropped.
+    signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map(drop)
 }
 
 /// Service managers and logrotate send these to have a server reload. By default they would kill it.

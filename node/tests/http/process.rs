@@ -7,6 +7,7 @@ use std::process::{Child, ChildStderr, Command, Output, Stdio};
 
 use super::harness::{in_time, small_config};
 
+mod file_size;
 mod logs;
 mod seed;
 mod sql;
