@@ -324,7 +324,7 @@ async fn check_queries(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Res
         .iter()
         .filter(|query| !query.starts_with(DASHBOARD) && !named::NAMES.contains(&query.as_str()))
     {
-        if app.named.find(tenant, query).await.is_none() {
+        if app.named.find(tenant, query).await?.is_none() {
             let detail = format!("there is no named query `{query}`; /v1/named lists them");
             return Err(bad("queries", detail).did_you_mean(nearest(query, named::NAMES)));
         }

@@ -198,7 +198,7 @@ pub(super) async fn list(State(app): State<AppState>, caller: Caller) -> Json<Li
 }
 
 async fn existing(app: &App, caller: &Caller, name: &str) -> Result<StoredQuery, Problem> {
-    if let Some(found) = app.named.find(&caller.tenant, name).await {
+    if let Some(found) = app.named.find(&caller.tenant, name).await? {
         return Ok(found);
     }
     let known = known(app, caller).await;
@@ -412,7 +412,7 @@ pub(super) async fn put_named(
     let is_file = app
         .named
         .find(&caller.tenant, &name)
-        .await
+        .await?
         .is_some_and(|found| matches!(found.origin, Origin::File));
     if is_file || NAMES.contains(&name.as_str()) {
         return Err(bad(

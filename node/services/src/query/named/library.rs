@@ -1,14 +1,19 @@
 //! Finds named queries: files in the configured directory, and queries saved through the API, which
 //! all nodes share.
 
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::documents::Document;
+use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_storage::disk::unless_missing;
 use tokio::io::AsyncReadExt;
 use utoipa::ToSchema;
 
@@ -44,9 +49,16 @@ pub struct StoredQuery {
     pub origin: Origin,
 }
 
+/// The text that a file had when it was last read. It is used while the file cannot be read.
+struct Loaded {
+    sql: Arc<str>,
+    has_warned: bool,
+}
+
 pub struct QueryLibrary {
     /// `None` if no directory is configured.
     dir: Option<PathBuf>,
+    loaded: Mutex<BTreeMap<String, Loaded>>,
     router: ShardRouter,
     pub answers: RowCache,
     /// Set by tests. Otherwise the node's own SQL engine is used.
@@ -62,29 +74,44 @@ pub fn is_name(name: &str) -> bool {
 impl QueryLibrary {
     pub fn new(dir: &str, router: ShardRouter) -> Self {
         let dir = Some(dir).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        Self { dir, router, answers: RowCache::default(), engine: OnceLock::new() }
+        Self {
+            dir,
+            loaded: Mutex::default(),
+            router,
+            answers: RowCache::default(),
+            engine: OnceLock::new(),
+        }
     }
 
     /// Finds a query. Files take precedence over saved queries, and are read each time, so that
     /// changes apply at once.
-    pub async fn find(&self, tenant: &Tenant, name: &str) -> Option<StoredQuery> {
+    ///
+    /// # Errors
+    /// There may be a file of that name, but it has never been read and cannot be now.
+    pub async fn find(&self, tenant: &Tenant, name: &str) -> Result<Option<StoredQuery>, Problem> {
         if !is_name(name) {
-            return None;
+            return Ok(None);
         }
-        if let Some(sql) = self.file(name).await {
-            return Some(StoredQuery { name: name.to_owned(), sql, origin: Origin::File });
+        let file = self.file(name).await.map_err(|error| {
+            let detail = format!("cannot read {name}.sql in `query.named_dir`: {error}");
+            Problem::new(ErrorCode::StorageFailed, detail)
+        })?;
+        if let Some(sql) = file {
+            return Ok(Some(StoredQuery { name: name.to_owned(), sql, origin: Origin::File }));
         }
         let document =
-            self.router.agreed().state().documents.get(tenant.as_str(), QUERIES, name).cloned()?;
-        Some(saved(name, document))
+            self.router.agreed().state().documents.get(tenant.as_str(), QUERIES, name).cloned();
+        Ok(document.map(|document| saved(name, document)))
     }
 
-    /// All queries, sorted by name.
+    /// All queries, sorted by name. A file that could never be read is logged and left out.
     pub async fn all(&self, tenant: &Tenant) -> Vec<StoredQuery> {
         let mut all = Vec::new();
         for name in self.file_names().await {
-            if let Some(sql) = self.file(&name).await {
-                all.push(StoredQuery { name, sql, origin: Origin::File });
+            match self.file(&name).await {
+                Ok(Some(sql)) => all.push(StoredQuery { name, sql, origin: Origin::File }),
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%error, query = %name, "cannot read a named query"),
             }
         }
         let agreed = self.router.agreed();
@@ -97,30 +124,66 @@ impl QueryLibrary {
         all
     }
 
-    async fn file(&self, name: &str) -> Option<Arc<str>> {
-        let file =
-            tokio::fs::File::open(self.dir.as_ref()?.join(format!("{name}.sql"))).await.ok()?;
-        let mut bytes = Vec::new();
-        // One byte more than allowed, so that a longer text is refused and not truncated.
-        file.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).await.ok()?;
-        Some(String::from_utf8_lossy(&bytes).into())
+    async fn file(&self, name: &str) -> io::Result<Option<Arc<str>>> {
+        let Some(dir) = &self.dir else { return Ok(None) };
+        let read = unless_missing(read_text(&dir.join(format!("{name}.sql"))).await);
+        let mut loaded = self.loaded.lock();
+        match read {
+            Ok(Some(sql)) => {
+                loaded.insert(name.to_owned(), Loaded { sql: sql.clone(), has_warned: false });
+                Ok(Some(sql))
+            }
+            Ok(None) => {
+                loaded.remove(name);
+                Ok(None)
+            }
+            Err(error) => {
+                let Some(last) = loaded.get_mut(name) else { return Err(error) };
+                if !std::mem::replace(&mut last.has_warned, true) {
+                    tracing::warn!(%error, query = name, "a named query keeps its last text");
+                }
+                Ok(Some(last.sql.clone()))
+            }
+        }
     }
 
-    async fn file_names(&self) -> Vec<String> {
-        let Some(dir) = &self.dir else { return Vec::new() };
-        let Ok(mut entries) = tokio::fs::read_dir(dir).await else { return Vec::new() };
-        let mut names = Vec::new();
-        while let Ok(Some(entry)) = entries.next_entry().await
-            && names.len() < FILES_MAX
-        {
-            let name = entry.file_name().into_string().ok();
-            names.extend(
-                name.and_then(|name| name.strip_suffix(".sql").map(str::to_owned))
-                    .filter(|name| is_name(name)),
-            );
+    /// Names of the files that are listed now or were read before.
+    async fn file_names(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<String> = self.loaded.lock().keys().cloned().collect();
+        let Some(dir) = &self.dir else { return names };
+        match names_in(dir).await {
+            Ok(listed) => names.extend(listed),
+            Err(error) => tracing::warn!(%error, "cannot list `query.named_dir`"),
         }
         names
     }
+}
+
+async fn read_text(path: &Path) -> io::Result<Arc<str>> {
+    // This takes no descriptor, so saved queries are found even if the node has none left.
+    if !tokio::fs::metadata(path).await?.is_file() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let file = tokio::fs::File::open(path).await?;
+    let mut bytes = Vec::new();
+    // One byte more than allowed, so that a longer text is refused and not truncated.
+    file.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).await?;
+    Ok(String::from_utf8_lossy(&bytes).into())
+}
+
+async fn names_in(dir: &Path) -> io::Result<Vec<String>> {
+    let mut entries = tokio::fs::read_dir(dir).await?;
+    let mut names = Vec::new();
+    while let Some(entry) = entries.next_entry().await?
+        && names.len() < FILES_MAX
+    {
+        let name = entry.file_name().into_string().ok();
+        names.extend(
+            name.and_then(|name| name.strip_suffix(".sql").map(str::to_owned))
+                .filter(|name| is_name(name)),
+        );
+    }
+    Ok(names)
 }
 
 fn saved(name: &str, document: Arc<Document>) -> StoredQuery {

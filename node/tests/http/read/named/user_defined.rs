@@ -118,6 +118,23 @@ async fn a_file_is_answered_with_values_of_its_types_and_kept_as_long_as_it_says
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_cannot_be_read_is_not_taken_for_a_missing_one() {
+    let (node, _engine, dir) = node_with("select 1").await;
+    assert!(node.get("/v1/named/daily").await.is_ok());
+    let [daily, unread] = ["daily.sql", "unread.sql"].map(|name| dir.path().join(name));
+    std::fs::remove_file(&daily).expect("removed");
+    for path in [&daily, &unread] {
+        // Not even root can read a link to itself.
+        std::os::unix::fs::symlink(path, path).expect("linked");
+    }
+    assert!(node.get("/v1/named/daily").await.is_ok());
+    assert_eq!(node.get("/v1/named").await.body["data"][4]["name"], "daily");
+    assert_eq!(node.get("/v1/named/unread").await.problem(), (503, "storage_failed"));
+    std::fs::remove_file(&daily).expect("removed");
+    assert_eq!(node.get("/v1/named/daily").await.problem(), (404, "not_found"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn whoever_was_forgotten_is_in_no_answer_that_was_kept() {
     let (node, engine, _dir) = node_with("-- cache: 1d\nselect distinct user_id from events").await;
     assert!(
