@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::ONLY_NODE;
 use tallymesh_protocol::time::DAY_MS;
-use tallymesh_storage::disk::{Disk, replace_file};
+use tallymesh_storage::disk::{Disk, replace_file, unless_missing};
+use tokio::sync::OnceCell;
 
 use super::client::Store;
 use super::vouching;
@@ -50,6 +51,8 @@ pub struct StoreUsers {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     saved: Mutex<Saved>,
+    /// Set once `saved` has been read from the disk.
+    loaded: OnceCell<()>,
     seen: Mutex<Seen>,
     /// Once this process has signed, an unknown signature does not mean that its disk was rolled
     /// back, and its peers cannot excuse it.
@@ -142,11 +145,19 @@ fn notice_name(router: &ShardRouter) -> String {
 impl StoreUsers {
     pub fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
         let path = data_dir.join(SAVED_FILE);
+        let (saved, loaded, seen, has_signed) = Default::default();
+        Self { run: random(), disk, path, saved, loaded, seen, has_signed }
+    }
+
+    async fn load(&self) -> Result<(), String> {
+        let (disk, path) = (self.disk.clone(), self.path.clone());
+        let read = tokio::task::spawn_blocking(move || disk.read(&path)).await;
+        let json = unless_missing(read.map_err(|error| error.to_string())?)
+            .map_err(|error| format!("cannot read {}: {error}", self.path.display()))?;
         // A file that is lost or damaged can only make this directory count as stale.
-        let saved = disk.read(&path).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        let saved = Mutex::new(saved.unwrap_or_default());
-        let has_signed = AtomicBool::new(false);
-        Self { run: random(), disk, path, saved, seen: Mutex::default(), has_signed }
+        let saved = json.and_then(|json| serde_json::from_slice::<Saved>(&json).ok());
+        *self.saved.lock() = saved.unwrap_or_default();
+        Ok(())
     }
 
     fn is_own(&self, signature: u64) -> bool {
@@ -164,6 +175,7 @@ impl StoreUsers {
         router: &ShardRouter,
         found: Option<u64>,
     ) -> Result<Option<String>, String> {
+        self.loaded.get_or_try_init(|| self.load()).await?;
         let foreign =
             found.filter(|found| found >> RANDOM_BITS == SAVED_TAG && !self.is_own(*found));
         let Some(foreign) = foreign else { return Ok(None) };
@@ -177,7 +189,7 @@ impl StoreUsers {
     /// If this data directory is a stale copy, says so and what to do.
     ///
     /// # Errors
-    /// The store cannot be read.
+    /// The store or the saved signatures cannot be read.
     pub async fn staleness(
         &self,
         store: &Store,

@@ -273,3 +273,20 @@ async fn a_copy_of_a_single_node_is_stale_once_the_original_has_peers() {
     assert!(is_stale(&*site.start(&copy).await));
     site.node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signatures_that_cannot_be_read_for_a_while_need_no_operator() {
+    let (site, dir) = (Site::new().await, empty());
+    site.start(&dir).await;
+    let (path, aside) = (dir.path().join(SAVED), dir.path().join("aside"));
+    std::fs::rename(&path, &aside).expect("renames");
+    // Not even root can read a link to itself.
+    std::os::unix::fs::symlink(&path, &path).expect("links");
+    let history = site.start(&dir).await;
+    let failure = history.status().failure.expect("is reported");
+    assert!(failure.contains(SAVED), "{failure}");
+    std::fs::rename(&aside, &path).expect("renames");
+    site.check(&history).await;
+    assert!(!is_stale(&history) && site.sweeps(&history).await);
+    site.node.router.shutdown().await;
+}
