@@ -315,8 +315,13 @@ impl Backups {
     /// The place cannot be read, or that backup is ahead of this cluster, and must stay the newest.
     async fn foreign(&self, vault: &Vault<'_>, taken: &[Taken]) -> Result<Option<String>, String> {
         let Some(newest) = vault.backups().await?.pop() else { return Ok(None) };
-        // A backup that cannot be read must not prevent new ones.
-        let Ok(theirs) = vault.read(&newest).await else { return Ok(None) };
+        let bytes = match vault.fetch(&newest).await {
+            Ok(bytes) => bytes,
+            Err(_) if self.record().last.is_some_and(|last| last.id == newest) => return Ok(None),
+            Err(why) => return Err(format!("cannot check whether a clone made {newest}: {why}")),
+        };
+        // A backup that is damaged, or has another key, must not prevent new ones.
+        let Ok(theirs) = vault.decode(&newest, bytes) else { return Ok(None) };
         if theirs.epoch > Some(self.router.agreed().state().epoch) {
             return Err(format!(
                 "the backup {newest} there is from after a recovery that this node is not part \

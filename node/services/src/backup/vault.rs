@@ -82,8 +82,16 @@ impl<'a> Vault<'a> {
     /// The backup location cannot be read, or the backup is missing, damaged, or from a newer
     /// build.
     pub async fn read(&self, id: &str) -> Result<Manifest, String> {
+        self.decode(id, self.fetch(id).await?)
+    }
+
+    /// The part of [`Self::read`] whose failure says nothing about the backup.
+    pub(super) async fn fetch(&self, id: &str) -> Result<Option<Bytes>, String> {
+        self.place.read(&self.name_of(id)).await
+    }
+
+    pub(super) fn decode(&self, id: &str, bytes: Option<Bytes>) -> Result<Manifest, String> {
         let name = format!("the backup {id} in {}", self.place.name());
-        let bytes = self.place.read(&self.name_of(id)).await?;
         let bytes = bytes.ok_or_else(|| format!("{name} does not exist"))?;
         Manifest::decode(
             &name,

@@ -17,9 +17,11 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
 
 use super::postponed::{DELETED, Fault, bucket};
-use super::{audit, serve};
+use super::{audit, read_only, serve};
 use crate::http::backups::{at, back_up, bring};
-use crate::http::harness::{ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time};
+use crate::http::harness::{
+    ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time, run_command,
+};
 use crate::http::lake::small_files::add_file;
 use crate::http::lake::{NEW_YEAR_MS, files, roomy};
 use crate::http::process::program;
@@ -192,4 +194,18 @@ async fn a_restore_needs_room_for_history_only_where_that_goes() {
     for (url, needed) in [("", all), (&*here, all), (&*there, own), ("s3://bucket", own)] {
         assert!(fits(url, needed) && !fits(url, needed - 1), "{url}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_backup_is_made_while_an_unknown_one_cannot_be_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(roomy).await;
+    let folder = dir.path().join("backups").join(node.node().app().router.cluster_id());
+    node.stop().await;
+    std::fs::create_dir_all(&folder).expect("creates");
+    std::fs::write(folder.join("2026.json"), "").expect("writes");
+    let url = read_only(dir.path().to_owned(), |_| async { Some("AccessDenied") }).await;
+    let running = serve(&node, &text(&node.dir().join("lake")), &[]);
+    let (code, told) = run_command(&["backup", &url], &running.url).await;
+    assert!(code != 0 && told.contains("whether a clone made 2026"), "{told}");
 }
