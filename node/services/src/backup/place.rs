@@ -43,7 +43,12 @@ impl Place {
         self.0.read(name).await.map_err(|error| error.to_string())
     }
 
-    /// Lists all objects in a folder.
+    /// Like [`Self::find`], but continues a listing that was cut short.
+    pub async fn find_all(&self, folder: &str) -> Result<Vec<String>, String> {
+        self.0.find_all(folder).await.map_err(|error| error.to_string())
+    }
+
+    /// Lists the objects in a folder, up to a limit.
     pub async fn find(&self, folder: &str) -> Result<Vec<String>, String> {
         let found = self.0.find(folder).await.map_err(|error| error.to_string())?;
         Ok(found.into_iter().map(|(name, _)| name).collect())

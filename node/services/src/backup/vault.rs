@@ -42,7 +42,7 @@ pub async fn list(place: &Place) -> Result<Vec<Listed>, String> {
         let (cluster, id) = name.strip_prefix(BACKUPS)?.trim_start_matches('/').split_once('/')?;
         Some(Listed { id: id.strip_suffix(ENDING)?.to_owned(), cluster: cluster.to_owned() })
     };
-    let mut all: Vec<Listed> = place.find(BACKUPS).await?.iter().filter_map(listed).collect();
+    let mut all: Vec<Listed> = place.find_all(BACKUPS).await?.iter().filter_map(listed).collect();
     all.sort();
     Ok(all)
 }

@@ -23,6 +23,10 @@ impl Place {
         match *self {}
     }
 
+    pub async fn find_all(&self, _: &str) -> Result<Vec<String>, String> {
+        match *self {}
+    }
+
     pub async fn find(&self, _: &str) -> Result<Vec<String>, String> {
         match *self {}
     }

@@ -1,9 +1,10 @@
 //! Lists the history files in the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{Stream, StreamExt, TryStreamExt};
 use object_store::ObjectMeta;
+use object_store::path::Path;
 use tallymesh_protocol::hash::ShardId;
 
 use super::{Lake, LakeError};
@@ -36,6 +37,31 @@ impl Lake {
             }
         }
         Ok(found)
+    }
+
+    /// Names of all objects in a folder, however many. A store or proxy that drops continuation
+    /// tokens ends a listing early without an error, so this keeps asking for what comes after the
+    /// last name.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn find_all(&self, folder: &str) -> Result<Vec<String>, LakeError> {
+        let (mut found, folder) = (BTreeSet::<Path>::new(), self.path(folder));
+        let mut has_grown = true;
+        while has_grown {
+            has_grown = false;
+            let listing = match found.last() {
+                Some(last) => self.store.list_with_offset(Some(&folder), last),
+                None => self.store.list(Some(&folder)),
+            };
+            let mut listing = std::pin::pin!(without_loops(listing));
+            while let Some(object) = self.call(listing.try_next()).await? {
+                has_grown |= found.insert(object.location);
+            }
+        }
+        let names =
+            found.iter().filter_map(|path| path.as_ref().strip_prefix(self.prefix.as_ref()));
+        Ok(names.map(|name| name.trim_start_matches('/').to_owned()).collect())
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use axum::http::{StatusCode, Uri};
 use serde_json::{Value, json};
 use tallymesh_node::backup::manifest::Manifest;
 use tallymesh_node::backup::place::Place;
@@ -17,7 +18,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
 
 use super::postponed::{DELETED, Fault, bucket};
-use super::{audit, read_only, serve};
+use super::{audit, listen, listing, read_only, serve};
 use crate::http::backups::{at, back_up, bring};
 use crate::http::harness::{
     ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time, run_command,
@@ -208,4 +209,29 @@ async fn no_backup_is_made_while_an_unknown_one_cannot_be_read() {
     let running = serve(&node, &text(&node.dir().join("lake")), &[]);
     let (code, told) = run_command(&["backup", &url], &running.url).await;
     assert!(code != 0 && told.contains("whether a clone made 2026"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_picks_the_newest_backup_although_the_listing_is_cut_short() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [first, rest] = ["2026", "2027"].map(|id| {
+        let page = dir.path().join(id);
+        std::fs::create_dir_all(page.join("backups/c")).expect("creates");
+        std::fs::write(page.join(format!("backups/c/{id}.json")), "").expect("writes");
+        listing(&page)
+    });
+    let respond = move |uri: Uri| async move {
+        match uri.query() {
+            Some(query) if query.contains("start-after") => (StatusCode::OK, rest),
+            _ if uri.path() == "/bucket" => (StatusCode::OK, first),
+            _ => (StatusCode::NOT_FOUND, String::new()),
+        }
+    };
+    let url = listen(axum::Router::new().fallback(respond)).await;
+    let mut command = tokio::process::Command::from(program());
+    command.envs([("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")]);
+    command.arg("restore").arg(url).arg("--data-dir").arg(dir.path().join("new"));
+    let output = in_time("a restore", command.output()).await.expect("runs");
+    // The bucket hands out no manifest, so the error tells which one was picked.
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the backup 2027"), "{output:?}");
 }
