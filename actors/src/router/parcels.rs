@@ -155,7 +155,11 @@ impl ShardRouter {
             return PAUSE;
         }
         if !self.local().has_room_for(PART_BYTES_MAX as u64) {
-            let failure = |(shard, _, duty)| (shard, duty, "the disk is nearly full".to_owned());
+            let why = match self.local().log().obstacle() {
+                Some(obstacle) => obstacle.to_string(),
+                None => "the disk is nearly full".to_owned(),
+            };
+            let failure = |(shard, _, duty)| (shard, duty, why.clone());
             setbacks.record(due.into_iter().map(failure).collect(), now_ms);
             return PAUSE_FAILED;
         }

@@ -1,5 +1,12 @@
 //! A replica that cannot open its files for a while is neither damaged nor empty.
 
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
+use tallymesh_protocol::event::Event;
+use tallymesh_protocol::hash::IdentityKeys;
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 
@@ -119,4 +126,64 @@ fn replica_reopens_if_it_could_not_look_up_old_ids() {
         assert_eq!(counts(&router).await, BTreeMap::from([(0, 5_000)]));
         router.shutdown().await;
     });
+}
+
+/// A clock whose wall time only the test moves.
+struct HandClock(AtomicI64, SystemClock);
+
+impl Clock for HandClock {
+    fn wall_ms(&self) -> i64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.1.monotonic()
+    }
+}
+
+/// A batch that gives its shard a journey row to send.
+fn batch_with_person() -> Bytes {
+    let definitions = DefinitionSet::compile(1, Vec::new()).expect("none");
+    let times = AcceptedTimes {
+        now_ms: EVENT_TIME_MS,
+        future_tolerance_ms: MINUTE_MS,
+        retention_day_ms: None,
+        dedup_horizon_ms: DAY_MS,
+    };
+    let (keys, ids) = (IdentityKeys::new([7; 16]), GeneratedIds::Random(1));
+    let mut encoder = BatchEncoder::new(1, Tenant::default(), definitions.into(), keys, times, ids)
+        .following_people(true);
+    let event =
+        Event { name: EVENT.into(), user_id: Some("ada".into()), raw: "{}", ..Event::default() };
+    assert!(encoder.push(0, &event).is_ok());
+    Bytes::from_owner(encoder.finish().parts.remove(0).1)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn journey_rows_that_are_stuck_name_the_obstacle() {
+    let disk = SimDisk::new();
+    let clock = Arc::new(HandClock(AtomicI64::new(EVENT_TIME_MS), SystemClock::new()));
+    let mut options = options(Arc::new(disk.clone()), clock.clone(), Path::new("/data"), 1);
+    options.settings.journeys = Some(Default::default());
+    options.log_segment_bytes = 256 << 10;
+    let router = start::start(options, Blocking::Threads, None).await.expect("starts");
+    assert!(router.append(vec![(SHARD, batch_with_person())], TIMEOUT).await[0].is_ok());
+
+    disk.lack_descriptors(true);
+    let watch_warnings = async {
+        until("the log waits", || router.local().log().obstacle().is_some()).await;
+        let is_told = || {
+            clock.0.fetch_add(MINUTE_MS, Ordering::Relaxed);
+            !router.journey_warnings().is_empty()
+        };
+        until("it warns", is_told).await;
+        let warnings = router.journey_warnings().concat();
+        disk.lack_descriptors(false);
+        warnings
+    };
+    // This batch needs a new file of the log.
+    let large = router.append(vec![(SHARD, batch(0..10_000))], TIMEOUT);
+    let (_, warnings) = tokio::join!(large, watch_warnings);
+    assert!(warnings.contains("too many open files"), "{warnings}");
+    router.shutdown().await;
 }
