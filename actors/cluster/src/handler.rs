@@ -210,11 +210,6 @@ impl Cluster {
                 let shard = ShardId(shard);
                 let raft =
                     self.raft_of(shard).ok_or_else(|| failed("there is no such replica here"))?;
-                if RaftReplica::group_of(&raft).voters.len() > VOTERS_WITHOUT_RELEASE_MAX {
-                    // Only one attempt: voters that have released their lease would agree that the
-                    // leader is lost, and another campaign would disturb the election under way.
-                    self.note_transfer(shard, TRANSFER_TIMEOUT);
-                }
                 // After the deadline, the leader has gone on writing.
                 if self.replica(shard).is_some_and(|replica| !replica.may_campaign())
                     || self.has_diverged(shard, self.me())
@@ -222,6 +217,11 @@ impl Cluster {
                     || Instant::now() >= deadline
                 {
                     return Err(failed("this replica cannot lead now"));
+                }
+                if RaftReplica::group_of(&raft).voters.len() > VOTERS_WITHOUT_RELEASE_MAX {
+                    // Only one attempt: voters that have released their lease would agree that the
+                    // leader is lost, and another campaign would disturb the election under way.
+                    self.note_transfer(shard, TRANSFER_TIMEOUT);
                 }
                 raft.trigger().elect().await.map_err(|_| failed("this replica has stopped"))?;
                 messages::to_bytes(())

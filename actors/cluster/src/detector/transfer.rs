@@ -33,6 +33,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// early gains nothing: the request still deposes this node, and after another write the target
 /// cannot win.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same if the target did not accept the transfer, in case only its answer was lost.
+const UNANSWERED_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time for the target to announce that it leads. After that the old leader may campaign again.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A leader can vote for the transfer target only after it has led for this long, because its own
@@ -199,9 +201,11 @@ impl Cluster {
         let elected = async {
             let deadline = Instant::now() + VOTE_TIMEOUT;
             let asked = self.ask(target, Ask::TimeoutNow { shard: group.0 }, VOTE_TIMEOUT).await;
-            asked.map_err(Failure::Refused)?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            attempt.wait(left, |m| m.current_term > term).await.ok_or(Failure::NoCampaign)?;
+            let (left, failure) = match asked {
+                Ok(_) => (deadline.saturating_duration_since(Instant::now()), Failure::NoCampaign),
+                Err(why) => (UNANSWERED_VOTE_TIMEOUT, Failure::Refused(why)),
+            };
+            attempt.wait(left, |m| m.current_term > term).await.ok_or(failure)?;
             let led = attempt.wait(ELECTION_TIMEOUT, |m| m.current_leader.is_some()).await;
             led.filter(|m| m.current_leader == Some(target)).map(drop).ok_or(Failure::NotElected)
         };

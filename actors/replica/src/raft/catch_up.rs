@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Raft;
-use tallymesh_peer::names::node_names;
+use tallymesh_peer::names::NodeName;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -48,8 +48,8 @@ struct Follower {
     is_fetching: bool,
 }
 
-/// The followers that lack entries of the newest snapshot: the last entry that each has, and since
-/// when. Pure.
+/// The followers that lack entries of the newest snapshot: the last entry that each has, and until
+/// when it is waited for. Pure.
 #[derive(Default)]
 struct Lagging(BTreeMap<u64, (Option<u64>, Instant)>);
 
@@ -65,18 +65,23 @@ impl Lagging {
     ) -> BTreeMap<u64, u64> {
         let (before, mut awaited) = (std::mem::take(&mut self.0), BTreeMap::new());
         for &Follower { member, has, is_fetching } in followers {
-            let since = match before.get(&member) {
+            let until = match before.get(&member) {
                 _ if has >= Some(target) => continue,
-                Some(&(had, since)) if had == has && !is_fetching => since,
-                _ => now,
+                Some(&(had, until)) if had == has && !is_fetching => until,
+                _ => now + STALL_MAX,
             };
-            self.0.insert(member, (has, since));
+            self.0.insert(member, (has, until));
             let upto = has.unwrap_or(purged);
-            if (purged..target).contains(&upto) && now - since < STALL_MAX {
+            if (purged..target).contains(&upto) && now < until {
                 awaited.insert(member, upto);
             }
         }
         awaited
+    }
+
+    /// Stops waiting for a follower until it makes progress.
+    fn give_up(&mut self, member: u64, now: Instant) {
+        self.0.entry(member).and_modify(|(_, until)| *until = now);
     }
 }
 
@@ -123,13 +128,12 @@ impl Purger {
     }
 
     async fn run(self) {
-        let (mut durable, mut lagging) = (self.snapshots.watch_durable(), Lagging::default());
+        let mut lagging = Lagging::default();
         loop {
             let purged = self.raft.metrics().borrow().purged.map(|id| id.index);
-            let target = purge_target(*durable.borrow_and_update());
+            let target = purge_target(self.snapshots.current_index());
             let Some(target) = target.filter(|target| purged < Some(*target)) else {
-                // Cannot fail: `self.snapshots` has the sender.
-                let _ = durable.changed().await;
+                self.snapshots.published().await;
                 continue;
             };
             self.log.mark_saved(target);
@@ -138,14 +142,16 @@ impl Purger {
             if self.raft.trigger().purge_log(upto).await.is_err() {
                 return;
             }
-            let _ = tokio::time::timeout(CHECK_INTERVAL, durable.changed()).await;
+            let _ = tokio::time::timeout(CHECK_INTERVAL, self.snapshots.published()).await;
         }
     }
 
     /// The last entry that may be purged now.
     fn purgeable(&self, lagging: &mut Lagging, purged: u64, target: u64) -> u64 {
-        let awaited = lagging.update(&self.followers(), purged, target, Instant::now());
-        let Some(&oldest) = awaited.values().min() else { return target };
+        let now = Instant::now();
+        let mut awaited = lagging.update(&self.followers(), purged, target, now);
+        let slowest = awaited.iter().map(|(member, upto)| (*upto, *member)).min();
+        let Some((oldest, slowest)) = slowest else { return target };
         let CatchUpLimits { bytes_max, free_bytes_min } = self.limits;
         let why = if bytes_max == 0 {
             return target;
@@ -160,10 +166,13 @@ impl Purger {
         };
         tracing::info!(
             shard = %self.log.shard(),
-            followers = node_names(awaited.into_keys()),
-            "followers will need a snapshot: the entries that they lack are purged because {why}"
+            follower = %NodeName(slowest),
+            "a follower will need a snapshot: the entries that it lacks are purged because {why}"
         );
-        target
+        // One at a time, so that a dead follower does not take the log from its replacement.
+        lagging.give_up(slowest, now);
+        awaited.remove(&slowest);
+        awaited.into_values().min().unwrap_or(target)
     }
 
     /// Empty unless this replica leads.
@@ -209,5 +218,15 @@ mod tests {
         assert_eq!(awaited(20, STALL_MAX / 2), all);
         assert_eq!(awaited(21, STALL_MAX), [(fetching, 50), (slow, 21)]);
         assert_eq!(awaited(21, STALL_MAX * 2), [(fetching, 50)]);
+    }
+
+    #[test]
+    fn follower_that_was_given_up_is_not_waited_for_until_it_answers() {
+        let (mut lagging, now) = (Lagging::default(), Instant::now());
+        let follower = |has| [Follower { member: 1, has, is_fetching: false }];
+        assert_eq!(lagging.update(&follower(None), 10, 20, now).len(), 1);
+        lagging.give_up(1, now);
+        assert!(lagging.update(&follower(None), 20, 30, now).is_empty());
+        assert_eq!(lagging.update(&follower(Some(25)), 20, 30, now).len(), 1);
     }
 }

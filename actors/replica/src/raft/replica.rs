@@ -313,7 +313,12 @@ impl RaftReplica {
         change: ChangeMembers<u64, Peer>,
         retain: bool,
     ) -> Result<(), String> {
-        self.raft.change_membership(change, retain).await.map(drop).map_err(|e| e.to_string())
+        let changed = self.transfers.if_open(|| self.raft.change_membership(change, retain));
+        changed
+            .ok_or("its leadership is being transferred")?
+            .await
+            .map(drop)
+            .map_err(|e| e.to_string())
     }
 
     /// Whether a leader sent entries or a heartbeat within the last `age`. Asks openraft's core, so
@@ -458,13 +463,14 @@ fn ended(stop: &StopReason) -> ReplicatorError {
 
 impl Replicator for RaftReplica {
     fn submit(&self, command: Bytes, done: Done) {
-        if self.transfers.is_log_closed() {
-            return done(Err(ReplicatorError::NotLeader { leader: None }));
-        }
         let stop = self.stop.clone();
         // Sending does not block unless the group has ended, so entries are logged in the order of
         // the calls.
-        let Some(sent) = self.raft.client_write_ff(Command(command)).now_or_never() else {
+        let send = || self.raft.client_write_ff(Command(command)).now_or_never();
+        let Some(sent) = self.transfers.if_open(send) else {
+            return done(Err(ReplicatorError::NotLeader { leader: None }));
+        };
+        let Some(sent) = sent else {
             return done(Err(ended(&stop)));
         };
         match sent {

@@ -17,7 +17,7 @@ use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::shard::{ApplyError, ShardOptions, ShardState};
 use tallymesh_storage::{Obstacle, StorageError, fail_point};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::blocking::Blocking;
 use super::log::end::LogEnd;
@@ -85,6 +85,7 @@ pub struct Snapshots {
     blocking: Blocking,
     stop: StopReason,
     durable: watch::Sender<Option<u64>>,
+    published: Notify,
     current: Mutex<Option<Snapshot<ShardRaft>>>,
     gauges: Mutex<SnapshotGauges>,
     /// Set from a failed snapshot until the next one that succeeds.
@@ -185,9 +186,9 @@ impl Snapshots {
             .map(|id| id.index)
     }
 
-    /// Follows [`Self::current_index`].
-    pub(super) fn watch_durable(&self) -> watch::Receiver<Option<u64>> {
-        self.durable.subscribe()
+    /// Waits until a snapshot has become durable since the last call. For one caller only.
+    pub(super) async fn published(&self) {
+        self.published.notified().await;
     }
 
     /// The files of the snapshots, for sending them and for receiving those of other replicas.
@@ -311,6 +312,7 @@ impl StateMachine {
             blocking,
             stop,
             durable,
+            published: Notify::new(),
             current: Mutex::new(current),
             gauges,
             postponed: Mutex::default(),
@@ -507,6 +509,7 @@ impl StateMachine {
         *self.snapshots.gauges.lock() =
             SnapshotGauges { finished_wall_ms: Some(self.snapshots.clock.wall_ms()), ..gauges };
         self.snapshots.durable.send_replace(position.last_log_id.map(|id| id.index));
+        self.snapshots.published.notify_one();
         snapshot
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use tallymesh_replica::local::SHARDS;
 use tokio::time::Instant;
 
@@ -11,6 +11,8 @@ use crate::router::ShardRouter;
 /// Time limit for transferring leadership, including retries. If this node still leads a group
 /// after that, the other members have to elect a new leader.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(4);
+/// Further time for transfers that are under way by then.
+const LAST_ATTEMPT_TIME_MAX: Duration = Duration::from_secs(2);
 /// Pause after a failed transfer, in which the writes that waited for it get through.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of attempts to transfer leadership of the metadata group. Waiting for an election
@@ -44,7 +46,8 @@ impl ShardRouter {
                 }
             }
         };
-        tokio::join!(join_all(shards), metadata);
+        let all = join(join_all(shards), metadata);
+        let _ = tokio::time::timeout_at(until + LAST_ATTEMPT_TIME_MAX, all).await;
     }
 
     /// Completes queued writes, writes snapshots where that is quick, and closes the log.

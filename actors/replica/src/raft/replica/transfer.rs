@@ -1,8 +1,7 @@
 //! The old leader's part in a leadership transfer: nothing may be added to its log. A target that
 //! lacks even one entry loses its election, and its higher term still deposes the leader.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
+use parking_lot::RwLock;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::RaftReplica;
@@ -10,12 +9,14 @@ use super::RaftReplica;
 #[derive(Default)]
 pub(super) struct Transfers {
     turn: Mutex<()>,
-    is_log_closed: AtomicBool,
+    is_log_closed: RwLock<bool>,
 }
 
 impl Transfers {
-    pub fn is_log_closed(&self) -> bool {
-        self.is_log_closed.load(Ordering::Acquire)
+    /// Calls `propose` unless the log is closed, and keeps it open meanwhile.
+    pub fn if_open<T>(&self, propose: impl FnOnce() -> T) -> Option<T> {
+        let is_closed = self.is_log_closed.read();
+        (!*is_closed).then(propose)
     }
 }
 
@@ -36,7 +37,7 @@ impl Transfer<'_> {
     /// Refuses all further proposals, and returns the index of the last entry. `None` if the
     /// replica has stopped.
     pub async fn close_log(&self) -> Option<u64> {
-        self.replica.transfers.is_log_closed.store(true, Ordering::Release);
+        *self.replica.transfers.is_log_closed.write() = true;
         // openraft answers this after it has logged all earlier proposals. Its metrics lag.
         self.replica.raft.with_raft_state(|_| ()).await.ok()?;
         Some(self.replica.end.last().ok()??.index)
@@ -45,6 +46,6 @@ impl Transfer<'_> {
 
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
-        self.replica.transfers.is_log_closed.store(false, Ordering::Release);
+        *self.replica.transfers.is_log_closed.write() = false;
     }
 }

@@ -20,6 +20,9 @@ impl SlowTarget {
         let leader = nodes.iter().position(|node| node.1.me() == preferred).expect("one of them");
         nodes.swap(0, leader);
         disks.swap(0, leader);
+        // A new leader delays its first transfer, and a tick meanwhile would make the target lag.
+        let nobody = 7;
+        nodes[0].1.transfer(SHARD, nobody).await;
         until("all vote, and have all entries", || {
             nodes[0].1.replica(SHARD).map(|replica| replica.group()).is_some_and(|group| {
                 let has_all = group.matched.values().all(|index| *index == group.last_log_index);
