@@ -413,6 +413,11 @@ fn make_node(
     {
         args.extend(["--set".into(), setting.into()]);
     }
+    // Faults are short, so returning nodes would otherwise hardly ever need a snapshot. An older
+    // build may not know this setting.
+    if name == "n2" && options.old_binary.is_none() {
+        args.extend(["--set".into(), "log.catch_up=0B".into()]);
+    }
     for setting in &options.settings {
         args.extend(["--set".into(), setting.into()]);
     }
