@@ -12,6 +12,7 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::definition::{CompiledDefinition, MetricDefinition};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::visitor::IMPORT_LABEL;
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
@@ -98,6 +99,22 @@ pub async fn check_repeat(router: &ShardRouter, running: &EventDeletion) -> Resu
         let detail = "this deletion is under way, and leaves the events that have arrived since; \
                       to delete those too, repeat it when it has ended";
         return Err(bad(detail.to_owned()));
+    }
+    Ok(())
+}
+
+/// Checks that each filter such as `!env:prod` spares some event. With a misspelt name or value it
+/// would match all of them, whereas other filters would merely match none.
+async fn check_exclusions(router: &ShardRouter, which: &ShardEventsQuery) -> Result<(), Problem> {
+    for filter in which.filters.iter().filter(|filter| filter.matches(None)) {
+        let filters = vec![Filter { negated: !filter.negated, ..filter.clone() }];
+        if count(router, &ShardEventsQuery { filters, ..which.clone() }, None).await?.is_empty() {
+            let detail = format!(
+                "`{filter}` would spare none of these events: check its spelling, or leave it out \
+                 to delete them all"
+            );
+            return Err(Problem::new(ErrorCode::BadParameter, detail).field("filter"));
+        }
     }
     Ok(())
 }
@@ -271,6 +288,7 @@ pub async fn plan(
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
         return Err(bad("none of these events is still kept".to_owned()));
     };
+    check_exclusions(router, &which).await?;
     let plain: BTreeSet<String> = by_day.keys().map(|(_, name)| name.clone()).collect();
     let bytes = |name: &String| 2 * name.len() + tenant.as_str().len() + NAME_OVERHEAD_BYTES;
     if plain.iter().map(bytes).sum::<usize>() > NAMES_BYTES_MAX {

@@ -405,6 +405,19 @@ async fn events_are_counted_again_by_their_value_and_by_what_filled_in_a_null() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_misspelt_exclusion_does_not_delete_everything() {
+    let node = TestNode::start().await;
+    let events = ["prod", "prod", "test"].map(|env| json!({"event": "a", "env": env}));
+    assert_eq!(send(&node, None, &json!(events)).await, 3);
+    let with = |filter| json!({"event": "a", "from": "2026-01-01", "filter": [filter]});
+    for typo in ["!evn:prod", "!env:Prod", "!env^=rod", "evn:", "evn:test|"] {
+        let refused = node.post_json("/v1/events/delete", &with(typo)).await;
+        assert!(refused.body["detail"].to_string().contains("spare none"), "{typo}: {refused:?}");
+    }
+    assert_eq!(node.take_back("/v1/events/delete", with("!env:prod")).await["events"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_filter_does_not_delete_events_for_what_was_not_stored_with_them() {
     let node =
         TestNode::start_with(|config| config.ingest.event_bytes_max = ByteSize::mib(2)).await;
