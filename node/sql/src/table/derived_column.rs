@@ -12,6 +12,7 @@ use datafusion::common::{Result, exec_datafusion_err, exec_err};
 use datafusion::logical_expr::{
     ColumnarValue, ScalarFunctionArgs, ScalarUDFImpl, Signature, Volatility,
 };
+use tallymesh_protocol::event::parse::Member;
 use tallymesh_protocol::sql::{Kind, short_name};
 
 use crate::functions::json::{self, Cell};
@@ -163,7 +164,11 @@ fn property(
             for row in 0..rows {
                 let number = match cell(row) {
                     Some(Cell::Number(number)) => Some(number),
-                    _ => sent(row).and_then(|sent| sent.number()),
+                    Some(Cell::Text(text)) => quoted_number(text),
+                    _ => match sent(row) {
+                        Some(Member::Text(text)) => quoted_number(&text),
+                        other => other.and_then(|sent| sent.number()),
+                    },
                 };
                 made.append_option(number);
             }
@@ -172,18 +177,25 @@ fn property(
         Kind::Boolean => {
             let mut made = BooleanBuilder::with_capacity(rows);
             for row in 0..rows {
-                let is_true = match (cell(row), sent(row)) {
-                    (Some(Cell::Boolean(is_true)), _) => Some(is_true),
-                    (_, Some(tallymesh_protocol::event::parse::Member::Boolean(is_true))) => {
-                        Some(is_true)
-                    }
-                    _ => None,
+                let is_true = match cell(row) {
+                    Some(Cell::Boolean(is_true)) => Some(is_true),
+                    Some(Cell::Text(text)) => text.parse::<bool>().ok(),
+                    _ => match sent(row) {
+                        Some(Member::Boolean(is_true)) => Some(is_true),
+                        Some(Member::Text(text)) => text.parse::<bool>().ok(),
+                        _ => None,
+                    },
                 };
                 made.append_option(is_true);
             }
             Arc::new(made.finish())
         }
     })
+}
+
+/// Parses a number that was sent in quotes. It must accept the same texts as `/v1/query`.
+fn quoted_number(text: &str) -> Option<f64> {
+    text.trim_ascii().parse::<f64>().ok().filter(|number| number.is_finite())
 }
 
 fn properties(names: &[String], arrays: &[ArrayRef]) -> Result<ArrayRef> {

@@ -6,6 +6,7 @@ mod journeys;
 mod limits;
 mod losses;
 mod metric_engine;
+mod quoted;
 mod uncounted;
 
 use std::path::PathBuf;
