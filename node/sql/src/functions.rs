@@ -11,3 +11,4 @@ pub mod sketches;
 pub mod times;
 pub mod utc;
 pub mod value;
+pub mod zones;

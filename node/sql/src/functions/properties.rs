@@ -21,6 +21,7 @@ use datafusion::sql::sqlparser::ast::BinaryOperator;
 
 use crate::functions::json;
 use crate::functions::times::{self, AGE, strftime};
+use crate::functions::zones;
 use crate::types::JSON;
 
 /// The name of `->>` in plans.
@@ -169,7 +170,7 @@ impl ExprPlanner for Planner {
         {
             *name = lit(zone);
         }
-        Ok(PlannerResult::Original(args))
+        Ok(PlannerResult::Planned(zones::at_time_zone(args)))
     }
 
     /// `date_trunc('day', time, 'Asia/Kathmandu')` is the beginning of the day in that time zone.
@@ -182,10 +183,11 @@ impl ExprPlanner for Planner {
         if expr.func.name() == AGE && expr.args.len() == 1 {
             expr.args.insert(0, current_date().call(Vec::new()));
         }
-        if expr.func.name() == "timezone"
-            && let Some(zone) = expr.args.first().and_then(zone)
-        {
-            expr.args[0] = lit(zone);
+        if expr.func.name() == "timezone" && expr.args.len() == 2 {
+            if let Some(zone) = zone(&expr.args[0]) {
+                expr.args[0] = lit(zone);
+            }
+            return Ok(PlannerResult::Planned(zones::at_time_zone(expr.args)));
         }
         if ["to_char", "to_date", "to_timestamp"].contains(&expr.func.name())
             && let [time, Expr::Literal(format, _)] = &expr.args[..]
@@ -209,6 +211,10 @@ impl ExprPlanner for Planner {
         // Times without a time zone are UTC.
         let utc = cast_to(expr.args[1].clone(), of("UTC".into()));
         utc.get_type(schema)?;
+        if zones::with_rules(&zone).is_some() {
+            let args = vec![expr.args[0].clone(), utc, lit(&*zone)];
+            return Ok(PlannerResult::Planned(zones::date_trunc(args)));
+        }
         let local = cast_to(utc, of(zone));
         let begin = expr.func.call(vec![expr.args[0].clone(), local]);
         Ok(PlannerResult::Planned(cast_to(begin, of("UTC".into()))))

@@ -8,6 +8,7 @@ mod losses;
 mod metric_engine;
 mod quoted;
 mod uncounted;
+mod zones;
 
 use std::path::PathBuf;
 
