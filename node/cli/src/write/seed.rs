@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;
@@ -125,8 +125,10 @@ pub struct SeedArgs {
     output: OutputArgs,
 }
 
+/// Uses the built-in rules, as queries do. Those of the system may be older.
 fn zone(name: &str) -> Result<TimeZone, String> {
-    TimeZone::get(name)
+    TimeZoneDatabase::bundled()
+        .get(name)
         .map_err(|_| "no such time zone: use a name such as `UTC` or `Europe/Berlin`".to_owned())
 }
 

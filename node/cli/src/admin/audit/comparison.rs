@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clickhouse::{Client as ClickHouse, Compression};
 use jiff::civil::Date;
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use reqwest::Url;
 use serde_json::{Map, Value, json};
 use tallymesh_clickhouse::server::Failure;
@@ -74,7 +74,8 @@ pub async fn run(
     };
     let table = TheirTable::parse(args.against.as_deref().unwrap_or_default(), password)
         .map_err(CliError::Usage)?;
-    let zone = TimeZone::get(&args.tz)
+    let zone = TimeZoneDatabase::bundled()
+        .get(&args.tz)
         .map_err(|_| CliError::Usage(format!("--tz {}: there is no such time zone", args.tz)))?;
     let today = jiff::Timestamp::from_millisecond(SystemClock::new().wall_ms())
         .unwrap_or_default()
