@@ -68,7 +68,7 @@ pub enum LeaderStatus {
     Unresponsive,
 }
 
-/// A candidate that was refused for its shorter log leaves the election to others for this long.
+/// A candidate whose log is too short to win leaves the election to others for this long.
 pub const SHORT_LOG_PAUSE: Duration = Duration::from_secs(3);
 
 /// A group without a leader.
@@ -359,7 +359,8 @@ async fn campaign(
     // A replica with a shorter log cannot win, and its terms would keep others from winning. It
     // still campaigns once, which ends its lease on the old leader, so that it can vote for
     // others.
-    let is_behind = group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE);
+    let is_behind =
+        group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE, group.voters.len());
     if is_behind
         || cluster.is_leaving()
         || cluster.is_transferring(shard)

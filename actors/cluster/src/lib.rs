@@ -223,12 +223,12 @@ impl Cluster {
         *self.inner.meta_server.write() = Some(ReplicaServer::new(meta.voter(self.channel())));
     }
 
-    /// Whether a voter rejected this node within `age` because its log was too short.
-    fn is_behind(&self, group: ShardId, age: Duration) -> bool {
+    /// Whether an election within `age` has shown that this node's log is too short to win.
+    fn is_behind(&self, group: ShardId, age: Duration, voters: usize) -> bool {
         if group == META {
-            return self.inner.meta_networks.behind().within(age);
+            return self.inner.meta_networks.behind().within(age, voters);
         }
-        self.inner.local.member(group).is_some_and(|member| member.behind.within(age))
+        self.inner.local.member(group).is_some_and(|member| member.behind.within(age, voters))
     }
 
     fn channel(&self) -> Arc<dyn ReplicaChannel> {

@@ -224,7 +224,9 @@ async fn guard(world: Arc<World>) {
                 if !is_due {
                     continue;
                 }
-                if group.leader.is_none() && replica.behind.within(SHORT_LOG_PAUSE) {
+                if group.leader.is_none()
+                    && replica.behind.within(SHORT_LOG_PAUSE, group.voters.len())
+                {
                     continue;
                 }
                 // The others must agree that the leader is gone.

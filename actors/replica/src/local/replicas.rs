@@ -36,7 +36,7 @@ pub struct Replica {
 pub struct Member {
     pub raft: Arc<RaftReplica>,
     pub server: ReplicaServer,
-    /// Whether another voter has a longer log.
+    /// Which other voters have a longer log.
     pub behind: Behind,
     /// Whether another node received damaged files from this replica.
     pub gave_damaged: GaveDamaged,

@@ -18,6 +18,7 @@ mod server;
 mod tests;
 pub(super) mod voter;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -117,19 +118,24 @@ impl TransferProgress {
     }
 }
 
-/// Records when a voter last rejected this replica because the voter's log was longer. Clones share
-/// the record.
+/// Records when each voter last answered a request for its vote, and whether it refused with a
+/// longer log. Clones share the record.
 #[derive(Clone, Debug, Default)]
-pub struct Behind(Arc<Mutex<Option<Instant>>>);
+pub struct Behind(Arc<Mutex<BTreeMap<u64, (Instant, bool)>>>);
 
 impl Behind {
-    fn note(&self) {
-        *self.0.lock() = Some(Instant::now());
+    fn note(&self, voter: u64, is_longer: bool) {
+        self.0.lock().insert(voter, (Instant::now(), is_longer));
     }
 
-    /// Whether such a rejection happened within the last `age`.
-    pub fn within(&self, age: Duration) -> bool {
-        self.0.lock().is_some_and(|at| at.elapsed() < age)
+    /// Whether, by the answers within the last `age`, this replica's log is too short to win among
+    /// so many `voters`. One longer log does not decide that: its node may be shutting down, and
+    /// then nobody would campaign.
+    pub fn within(&self, age: Duration, voters: usize) -> bool {
+        let answers = self.0.lock();
+        let recent = || answers.values().filter(|(at, _)| at.elapsed() < age);
+        let possible_votes = 1 + recent().filter(|(_, is_longer)| !is_longer).count();
+        recent().any(|(_, is_longer)| *is_longer) && 2 * possible_votes <= voters
     }
 }
 
@@ -344,9 +350,7 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
             .await
             .map_err(|e| call_error(&e))?;
         let answer = message::decode_vote_answer(&answer).map_err(codec_error)?;
-        if !answer.vote_granted && answer.last_log_id > rpc.last_log_id {
-            self.behind.note();
-        }
+        self.behind.note(self.target, !answer.vote_granted && answer.last_log_id > rpc.last_log_id);
         Ok(answer)
     }
 

@@ -574,3 +574,42 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
     assert!(replica.may_campaign());
     replica.shutdown().await;
 }
+
+/// Voters that refuse every candidate. The log of each is as long as its number.
+struct Refusing;
+
+impl ReplicaChannel for Refusing {
+    fn call(
+        &self,
+        member: u64,
+        _: Rpc,
+        _: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        let answer = VoteResponse::new(Vote::new(2, member), Some(codec::log_id(1, member)), false);
+        futures::future::ready(Ok(message::encode_vote_answer(&answer).expect("encodes"))).boxed()
+    }
+
+    fn given_bytes(&self, _: u64, _: ShardId) -> u64 {
+        0
+    }
+}
+
+#[tokio::test]
+async fn candidate_is_not_behind_while_a_majority_could_elect_it() {
+    for (answering, voters, is_behind) in [
+        (vec![6], 3, true),
+        (vec![6, 7], 3, true),
+        (vec![4, 6], 3, false),
+        (vec![4, 6], 5, true),
+        (vec![4, 5, 6, 7], 5, false),
+        (vec![4], 5, false),
+    ] {
+        let mut networks = PeerNetworks::new(Arc::new(Refusing), SHARD);
+        for member in &answering {
+            let request = VoteRequest::new(Vote::new(2, 1), Some(codec::log_id(1, 5)));
+            let mut network = networks.new_client(*member, &Peer::default()).await;
+            network.vote(request, RPCOption::new(TIMEOUT)).await.expect("answers");
+        }
+        assert_eq!(networks.behind().within(TIMEOUT, voters), is_behind, "{answering:?}, {voters}");
+    }
+}
