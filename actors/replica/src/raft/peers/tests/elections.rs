@@ -1,0 +1,176 @@
+//! Who may vote and campaign, and when.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_target_of_five_leads_the_next_term_once_the_voters_released_their_leases() {
+    let nodes = cluster_of(5).await;
+    let all: Vec<&Node> = nodes.iter().collect();
+    let last = write(&all, &encode_tick(1)).await.index;
+    let old = leader(all.iter().copied()).await;
+    for node in &nodes {
+        reach(node, last).await;
+    }
+    let term = old.replica.leadership().term;
+    let mut followers = nodes.iter().filter(|node| node.id != old.id);
+    let target = followers.next().expect("a follower");
+    let others: Vec<&Node> = followers.collect();
+
+    // The followers still hear their leader, so they refuse to vote for anyone.
+    let ask = VoteRequest {
+        vote: Vote::new(term + 1, target.id.member()),
+        last_log_id: Some(codec::log_id(term, last)),
+    };
+    assert!(
+        !others[0].replica.raft().vote(ask.clone()).await.expect("answers").vote_granted,
+        "the lease"
+    );
+    for node in &others {
+        assert!(node.replica.release_lease(term, target.id.member()).await);
+    }
+    // A candidate without the newest entry still gets no vote.
+    let short = VoteRequest { last_log_id: Some(codec::log_id(term, last - 1)), ..ask };
+    assert!(!others[0].replica.raft().vote(short).await.expect("answers").vote_granted, "the log");
+    target.replica.campaign().await;
+    let leads = target
+        .replica
+        .raft()
+        .wait(Some(TIMEOUT))
+        .metrics(|m| m.state == ServerState::Leader, "leads")
+        .await
+        .expect("in time");
+    assert_eq!(leads.current_term, term + 1, "at the first attempt");
+    let next = write(&all, &encode_tick(2)).await.index;
+    for node in &nodes {
+        reach(node, next).await;
+    }
+    // A late request to release the lease does not depose the leader.
+    assert!(!others[0].replica.release_lease(term, others[1].id.member()).await);
+    assert_eq!(leader(all.iter().copied()).await.id, target.id);
+    for node in &nodes {
+        node.end().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() {
+    use openraft::raft::VoteRequest;
+    use openraft::{Entry, EntryPayload, Membership};
+
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let opened = Wal::open(
+        disk.clone(),
+        Arc::new(SystemClock::new()),
+        Path::new("/log"),
+        WalOptions::default(),
+    )
+    .expect("log");
+    let _log = WalThread::spawn(opened.writer).expect("thread");
+    // The replica had three entries, up to term 5, in a group with members 7 and 8.
+    let tombstone = ReplicaTombstone { is_removed: true, last: Some(codec::log_id(5, 2)) };
+    opened.wal.meta(SHARD.0, codec::encode_tombstone(&tombstone).expect("encodes"), Box::new(drop));
+    let (durable, covered) = DurableIndex::new(None);
+    let stop = StopReason::new(SHARD);
+    let log = LogStore::open(opened.wal, SHARD, covered, stop.clone()).expect("store");
+    let state = open_state(disk, Path::new("/state"), durable, Blocking::Threads);
+    let slow = Arc::new(Slow { appends: Default::default(), sent: Default::default() });
+    let open = OpenReplica { node: 9, shard: SHARD, log, state, stop };
+    let networks = PeerNetworks::new(slow.clone(), SHARD);
+    let replica =
+        RaftReplica::join_cluster(open, networks, CatchUpLimits::default()).await.expect("replica");
+    let server = ReplicaServer::new(replica.voter(slow));
+
+    // Member 8 lags behind, and does not know about the other members.
+    let candidate = VoteRequest::new(Vote::new(8, 8), Some(codec::log_id(4, 1)));
+    let candidate = message::encode_vote(&candidate).expect("encodes");
+    let refused =
+        asked(&server, RpcKind::Vote, candidate.clone()).await.expect_err("it does not vote");
+    assert!(refused.detail.contains("does not vote"), "{refused}");
+
+    let nodes: BTreeMap<u64, Peer> = [7, 8, 9].map(|member| (member, Peer::default())).into();
+    let members = Membership::new(vec![[7, 8, 9].into()], nodes);
+    let entry = |index: u64| Entry {
+        log_id: codec::log_id(if index == 0 { 0 } else { 5 }, index),
+        payload: if index == 0 {
+            EntryPayload::Membership(members.clone())
+        } else {
+            EntryPayload::Blank
+        },
+    };
+    let append = |indexes: std::ops::Range<u64>| {
+        let prev = indexes.start.checked_sub(1).map(|index| entry(index).log_id);
+        let entries = indexes.map(entry).collect();
+        message::encode_append(AppendEntriesRequest {
+            vote: Vote::new_committed(6, 7),
+            prev_log_id: prev,
+            entries,
+            leader_commit: None,
+        })
+        .expect("encodes")
+    };
+    asked(&server, RpcKind::AppendEntries, append(0..2)).await.expect("taken");
+    // openraft updates its metrics shortly after it answers.
+    let knows = |metrics: &openraft::RaftMetrics<u64, Peer>| {
+        metrics.membership_config.voter_ids().any(|member| member == 9)
+    };
+    replica
+        .raft()
+        .wait(Some(TIMEOUT))
+        .metrics(knows, "it is a voter of the group that it knows of")
+        .await
+        .expect("in time");
+    assert!(
+        asked(&server, RpcKind::Vote, candidate.clone()).await.is_err(),
+        "and has less than it had"
+    );
+    replica.campaign().await;
+    assert_eq!(replica.status().term, 6, "nor does it stand");
+
+    asked(&server, RpcKind::AppendEntries, append(2..3)).await.expect("taken");
+    let answer = asked(&server, RpcKind::Vote, candidate).await.expect("it votes");
+    assert!(
+        !message::decode_vote_answer(&answer).expect("an answer").vote_granted,
+        "by what it has"
+    );
+    assert!(replica.may_campaign());
+    replica.shutdown().await;
+}
+
+/// Voters that refuse every candidate. The log of each is as long as its number.
+struct Refusing;
+
+impl ReplicaChannel for Refusing {
+    fn call(
+        &self,
+        member: u64,
+        _: Rpc,
+        _: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        let answer = VoteResponse::new(Vote::new(2, member), Some(codec::log_id(1, member)), false);
+        futures::future::ready(Ok(message::encode_vote_answer(&answer).expect("encodes"))).boxed()
+    }
+
+    fn given_bytes(&self, _: u64, _: ShardId) -> u64 {
+        0
+    }
+}
+
+#[tokio::test]
+async fn candidate_is_not_behind_while_a_majority_could_elect_it() {
+    for (answering, voters, is_behind) in [
+        (vec![6], 3, true),
+        (vec![6, 7], 3, true),
+        (vec![4, 6], 3, false),
+        (vec![4, 6], 5, true),
+        (vec![4, 5, 6, 7], 5, false),
+        (vec![4], 5, false),
+    ] {
+        let mut networks = PeerNetworks::new(Arc::new(Refusing), SHARD);
+        for member in &answering {
+            let request = VoteRequest::new(Vote::new(2, 1), Some(codec::log_id(1, 5)));
+            let mut network = networks.new_client(*member, &Peer::default()).await;
+            network.vote(request, RPCOption::new(TIMEOUT)).await.expect("answers");
+        }
+        assert_eq!(networks.behind().within(TIMEOUT, voters), is_behind, "{answering:?}, {voters}");
+    }
+}
