@@ -38,6 +38,19 @@ pub struct CatchUpLimits {
     pub free_bytes_min: u64,
 }
 
+impl CatchUpLimits {
+    /// Why a shard may not keep this many entries, while all shards keep this many bytes.
+    fn exceeded(self, entries: u64, bytes: u64, free_bytes: Option<u64>) -> Option<&'static str> {
+        if free_bytes.is_some_and(|free| free < self.free_bytes_min) {
+            Some("the disk is nearly full")
+        } else if bytes > self.bytes_max {
+            Some("they exceed log.catch_up")
+        } else {
+            (entries > CATCH_UP_ENTRIES_MAX).then_some("they are too many")
+        }
+    }
+}
+
 /// What a leader knows about a follower.
 #[derive(Clone, Copy, Debug)]
 struct Follower {
@@ -95,7 +108,7 @@ pub(super) struct Purger {
 }
 
 /// A running [`Purger`]. Dropping it ends the task.
-pub(super) struct Purging(JoinHandle<()>);
+pub(super) struct Purging(pub(super) JoinHandle<()>);
 
 impl Drop for Purging {
     fn drop(&mut self) {
@@ -104,6 +117,11 @@ impl Drop for Purging {
 }
 
 impl Purging {
+    /// Whether the task has ended. While the replica runs, only a panic ends it.
+    pub fn has_ended(&self) -> bool {
+        self.0.is_finished()
+    }
+
     /// Ends the task, and purges what it has kept: a closed replica has no followers.
     pub async fn finish(self, raft: &Raft<ShardRaft>) {
         drop(self);
@@ -152,16 +170,11 @@ impl Purger {
         let mut awaited = lagging.update(&self.followers(), purged, target, now);
         let slowest = awaited.iter().map(|(member, upto)| (*upto, *member)).min();
         let Some((oldest, slowest)) = slowest else { return target };
-        let CatchUpLimits { bytes_max, free_bytes_min } = self.limits;
-        let why = if bytes_max == 0 {
+        if self.limits.bytes_max == 0 {
             return target;
-        } else if self.snapshots.files().free_bytes().is_some_and(|free| free < free_bytes_min) {
-            "the disk is nearly full"
-        } else if self.log.catch_up_bytes() > bytes_max {
-            "they exceed log.catch_up"
-        } else if target - purged > CATCH_UP_ENTRIES_MAX {
-            "they are too many"
-        } else {
+        }
+        let (bytes, free_bytes) = (self.log.catch_up_bytes(), self.snapshots.files().free_bytes());
+        let Some(why) = self.limits.exceeded(target - purged, bytes, free_bytes) else {
             return oldest;
         };
         tracing::info!(
@@ -218,6 +231,15 @@ mod tests {
         assert_eq!(awaited(20, STALL_MAX / 2), all);
         assert_eq!(awaited(21, STALL_MAX), [(fetching, 50), (slow, 21)]);
         assert_eq!(awaited(21, STALL_MAX * 2), [(fetching, 50)]);
+    }
+
+    #[test]
+    fn each_limit_holds_by_itself() {
+        let limits = CatchUpLimits { bytes_max: 100, free_bytes_min: 10 };
+        assert_eq!(limits.exceeded(CATCH_UP_ENTRIES_MAX, 100, Some(10)), None);
+        assert_eq!(limits.exceeded(CATCH_UP_ENTRIES_MAX + 1, 0, None), Some("they are too many"));
+        assert_eq!(limits.exceeded(1, 101, None), Some("they exceed log.catch_up"));
+        assert_eq!(limits.exceeded(1, 0, Some(9)), Some("the disk is nearly full"));
     }
 
     #[test]

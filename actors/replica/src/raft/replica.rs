@@ -110,7 +110,7 @@ pub struct RaftReplica {
     /// entries up to it.
     leader_commit: Arc<AtomicU64>,
     /// `None` if openraft purges the log by itself.
-    purging: Mutex<Option<Purging>>,
+    pub(super) purging: Mutex<Option<Purging>>,
     transfers: Transfers,
 }
 
@@ -128,13 +128,16 @@ impl Resumed {
 }
 
 impl RaftReplica {
-    /// Returns the reason if openraft ended the replica although its disk and state are fine. Such
-    /// a replica can be opened again.
+    /// Returns the reason if a task of the replica has ended although its disk and state are fine.
+    /// Such a replica can be opened again.
     pub fn ended_by_itself(&self) -> Option<String> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let error = metrics.running_state.as_ref().err()?;
-        self.stop.get().is_none().then(|| error.to_string())
+        let has_lost_purger = self.purging.lock().as_ref().is_some_and(Purging::has_ended);
+        let why = match &self.raft.metrics().borrow().running_state {
+            Err(error) => error.to_string(),
+            Ok(()) if has_lost_purger => "the task that purges its log has ended".to_owned(),
+            Ok(()) => return None,
+        };
+        self.stop.get().is_none().then_some(why)
     }
 
     /// Opens the replica of a node without peers. When this returns, it leads and has applied its

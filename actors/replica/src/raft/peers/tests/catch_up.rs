@@ -92,3 +92,16 @@ async fn follower_takes_missed_entries_no_faster_than_it_applies_them() {
     reach(follower, last).await;
     join_all(nodes.iter().map(Node::end)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_whose_log_is_no_longer_purged_asks_to_be_reopened() {
+    let node = Node::start_with(1, Some(LIMITS)).await;
+    assert_eq!(node.replica.ended_by_itself(), None);
+    let task = node.replica.purging.lock().as_ref().expect("it runs").0.abort_handle();
+    task.abort();
+    while !task.is_finished() {
+        tokio::task::yield_now().await;
+    }
+    assert!(node.replica.ended_by_itself().is_some_and(|why| why.contains("purges")));
+    node.end().await;
+}
