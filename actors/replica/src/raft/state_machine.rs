@@ -304,8 +304,13 @@ impl RaftSnapshotBuilder<ShardRaft> for StateMachine {
             && let Some(obstacle) = error.obstacle()
             && !self.snapshots.files.is_poisoned()
         {
+            let previous = self.snapshots.newest();
+            // Without newer entries nothing is owed, and no later snapshot would end the warning.
+            if self.shared.read().last_log_id > previous.meta.last_log_id {
+                self.snapshots.postpone(obstacle, error);
+            }
             // An error would end the Raft group. Returning the previous snapshot changes nothing.
-            return Ok(self.snapshots.postpone(obstacle, error));
+            return Ok(previous);
         }
         built.map_err(|error| {
             self.snapshots.stop.set_by_storage(&error);

@@ -208,6 +208,21 @@ async fn snapshot_restores_the_applied_index_and_the_membership() {
 }
 
 #[tokio::test]
+async fn failed_snapshot_is_only_postponed_if_it_had_something_to_save() {
+    let disk = Arc::new(SimDisk::new());
+    let (durable, _covered) = DurableIndex::new(None);
+    let mut state = open_state(disk.clone(), Path::new("/state"), durable, Blocking::Inline);
+    state.apply([blank_ent::<ShardRaft>(1, 1, 0)]).await.expect("applied");
+    let saved = state.build_snapshot().await.expect("built").meta;
+    disk.set_capacity(Some(0));
+    assert_eq!(state.build_snapshot().await.expect("the last one").meta, saved);
+    assert_eq!(state.snapshots().obstacle(), None);
+    state.apply([blank_ent::<ShardRaft>(1, 1, 1)]).await.expect("applied");
+    assert_eq!(state.build_snapshot().await.expect("the last one").meta, saved);
+    assert!(state.snapshots().obstacle().is_some());
+}
+
+#[tokio::test]
 async fn restarted_leader_remembers_its_vote_but_not_its_leadership() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
     let opened =

@@ -167,9 +167,8 @@ impl Snapshots {
         self.files.free_bytes().is_none_or(|free| free > *free_bytes) || waited >= RETRY_FULL_AFTER
     }
 
-    /// Handles a failed snapshot by returning the previous one, which stays the newest. Logs the
-    /// error the first time.
-    pub(super) fn postpone(&self, obstacle: Obstacle, error: &StorageError) -> Snapshot<ShardRaft> {
+    /// Records a failed snapshot. Logs the error the first time.
+    pub(super) fn postpone(&self, obstacle: Obstacle, error: &StorageError) {
         let (why, free_bytes) = (error.to_string(), self.files.free_bytes().unwrap_or_default());
         let postponed = Postponed { obstacle, why, free_bytes, at: self.clock.monotonic() };
         if self.postponed.lock().replace(postponed).is_none() {
@@ -180,6 +179,10 @@ impl Snapshots {
                 "a snapshot is postponed, and the shard keeps its log, because {obstacle}"
             );
         }
+    }
+
+    /// The newest durable snapshot, or an empty one.
+    pub(super) fn newest(&self) -> Snapshot<ShardRaft> {
         self.current
             .lock()
             .clone()
