@@ -66,11 +66,15 @@ async fn target_that_is_slow_to_campaign_still_wins_its_first_election() {
     let leadership = || test.nodes[0].1.replica(SHARD).expect("a replica").leadership();
     let (before, transfer) = (leadership(), test.transfer());
     until("it waits for the next leader", || !test.takes_writes()).await;
+    // A second transfer has to wait its turn, or its target would split the vote.
+    let (leader, other) = (test.nodes[0].1.clone(), test.nodes[2].1.me());
+    let second = tokio::spawn(async move { leader.transfer(SHARD, other).await });
     assert!(!test.write(Duration::from_millis(600)).await);
     // Ticks and the entries of history bypass the queue of batches.
     assert!(test.nodes[0].0.local().running()[0].parts.propose(encode_tick).await.is_err());
     test.disk.go_on();
     transfer.await.expect("ends");
+    second.await.expect("ends");
     let after = leadership();
     assert_eq!((after.leader, after.term), (Some(test.nodes[1].1.me()), before.term + 1));
     test.end().await;
