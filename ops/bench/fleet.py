@@ -161,7 +161,7 @@ def cost(binary, args):
     one = None
     print(f"{'nodes':>5} {'copies':>6} {'CPU s':>8} {'events a CPU-second':>20} {'of one node':>12}  by node")
     for nodes, replication in [(1, 1), (3, 1), (3, 3)]:
-        by_node = with_fleet(binary, nodes, replication, used)
+        by_node = with_fleet(binary, nodes, replication, used, args.set)
         total = sum(by_node)
         one = one or total
         by_node = ", ".join(f"{u:.2f}" for u in by_node)
@@ -193,7 +193,7 @@ def back(binary, args):
         gigabytes = size_bytes(fleet.data_dir(2)) / 1e9
         print(f"wiped: whole again after {healed:.1f} s, {gigabytes:.2f} GB of log and shards, {healed / gigabytes:.0f} s a GB", flush=True)
 
-    with_fleet(binary, 3, 3, away)
+    with_fleet(binary, 3, 3, away, args.set)
 
 
 class Writers:
@@ -319,7 +319,7 @@ def upgrade(binary, args):
             writers.stop()
         check_counts(fleet, writers)
 
-    with_fleet(old, 3, 3, by_and_by)
+    with_fleet(old, 3, 3, by_and_by, args.set)
 
 
 def rejoin(binary, args):
@@ -370,7 +370,7 @@ def main():
     parser.add_argument("--batch", type=int, default=10_000)
     parser.add_argument("--settle", type=float, default=5, help="seconds between the fleet's founding and the first event")
     parser.add_argument("--offer", type=int, default=100_000, help="rejoin: events a second while the node catches up")
-    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="rejoin, restart: a setting of all nodes")
+    parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="a setting of all nodes")
     parser.add_argument("--sync-ms", type=int, default=0, help="restart: makes each sync this much slower (Linux, needs cc)")
     args = parser.parse_args()
     {"cost": cost, "back": back, "rejoin": rejoin, "restart": restart, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
