@@ -183,6 +183,11 @@ async fn a_key_sees_events_of_its_tenant_and_one_that_is_narrowed_sees_numbers_o
     assert_eq!(seen(with(&admin, Method::GET, "/v1/events", None).await), ["app", "e0", "e1"]);
     assert_eq!(seen(with(&shop, Method::GET, "/v1/events", None).await), ["e4"]);
     assert!(with(&chart, Method::GET, "/v1/query?metric=purchase&range=1h", None).await.is_ok());
+    for needs_events in ["agg=users&exact=1", "as_of=2100-01-01", "agg=unique(plan)"] {
+        let path = format!("/v1/query?metric=purchase&range=1h&{needs_events}");
+        let refused = with(&chart, Method::GET, &path, None).await;
+        assert!(refused.body["detail"].to_string().contains("a restricted key"), "{refused:?}");
+    }
     for key in [&chart, &counter] {
         assert_eq!(
             with(key, Method::GET, "/v1/events?metric=purchase", None).await.problem(),

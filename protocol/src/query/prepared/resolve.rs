@@ -8,6 +8,9 @@ use crate::filter::Filter;
 use crate::query::ad_hoc::{AdHocQuery, events_behind};
 use crate::query::request::{DimensionFilter, DimensionRef, MetricQuery, MetricSelector};
 
+/// The reason that errors give if a query needs raw events and is planned without them.
+pub const NOT_STORED: &str = "raw events are not stored (`retention.raw`)";
+
 /// The parts of a query that depend on metric definitions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Resolved {
@@ -34,10 +37,8 @@ impl Resolved {
             definitions.get(&query.metric).map_or(FieldRef::Value, |defined| defined.value.clone());
         let other_value = query.value.as_ref().filter(|field| FieldRef::parse(field) != own_value);
         if let Some(field) = other_value.or(query.users_of.as_ref()) {
-            let detail = format!(
-                "`{}` does not count by `{field}`, and raw events are not stored (`retention.raw`)",
-                query.metric
-            );
+            let detail =
+                format!("`{}` does not count by `{field}`, and {NOT_STORED}", query.metric);
             return Err(Problem::new(ErrorCode::UnknownDimension, detail).field("agg"));
         }
         let selector = match query.metric.as_str() {
@@ -69,12 +70,11 @@ impl Resolved {
             resolved.filters.push(DimensionFilter { dimension, negated, values, like });
         }
         if query.exact {
-            let detail = "`exact=1` reads raw events, and these are not stored (`retention.raw`)";
+            let detail = format!("`exact=1` needs the user of each event, but {NOT_STORED}");
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("exact"));
         }
         if query.as_of_ms.is_some() {
-            let detail = "`as_of` reads raw events by their arrival, and these are not stored \
-                          (`retention.raw`)";
+            let detail = format!("`as_of` needs the arrival time of each event, but {NOT_STORED}");
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("as_of"));
         }
         Ok(resolved)
