@@ -24,7 +24,7 @@ use super::log_format::{
     FORMAT_TAKEN,
 };
 use crate::history::OfMetric;
-use crate::time::DAY_MS;
+use crate::time::{DAY_MS, Grain};
 
 /// Maximum number of day ranges in one replay. The next constant limits the total number of days.
 pub const STRETCHES_MAX: usize = 4_096;
@@ -38,6 +38,17 @@ pub struct Days {
 }
 
 impl Days {
+    /// The days that a replay can cover if it is given no range.
+    pub fn latest(now_ms: i64) -> Self {
+        // Clients in other time zones, or with a fast clock, may have sent events dated tomorrow.
+        Self::longest_until(Grain::Day.floor(now_ms) + 2 * DAY_MS)
+    }
+
+    /// As many days as one replay can cover, up to the start of a day.
+    pub(crate) fn longest_until(to_ms: i64) -> Self {
+        Self { from_ms: to_ms - DAYS_MAX as i64 * DAY_MS, to_ms }
+    }
+
     pub fn contains(&self, time_ms: i64) -> bool {
         (self.from_ms..self.to_ms).contains(&time_ms)
     }

@@ -565,7 +565,7 @@ mod tests {
             footer(&receipt)
         );
         receipt.complete = false;
-        let uncounted = vec![Uncounted::new("it's", 0, 60_000)];
+        let uncounted = vec![Uncounted::new("it's", 0, 60_000, 60_000)];
         let told = footer(&Receipt { uncounted, ..receipt.clone() });
         assert!(told.contains("INCOMPLETE: events arrived before the metric"), "{told}");
         assert!(told.ends_with(r"tallymesh replay --metric 'it'\''s'"), "{told}");

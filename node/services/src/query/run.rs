@@ -117,7 +117,8 @@ impl Run {
             let missed = agreed.state().uncounted.of(&self.caller.tenant, metric)?;
             let read = range.reads().from_ms..range.reads().to_ms;
             let times = common(&missed.times, &[read]);
-            Some(Uncounted::new(metric, times.first()?.start, times.last()?.end))
+            let now_ms = self.service.now_ms();
+            Some(Uncounted::new(metric, times.first()?.start, times.last()?.end, now_ms))
         };
         ranges_of(prepared).filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
     }

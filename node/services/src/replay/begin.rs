@@ -8,7 +8,7 @@ use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::query::request::{MetricQuery, Partial, QueryParams};
-use tallymesh_protocol::replay::{DAYS_MAX, Days};
+use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
@@ -67,25 +67,23 @@ pub async fn days_of(
     to: Option<String>,
 ) -> Result<Days, Problem> {
     let now_ms = router.clock().wall_ms();
-    // Clients in other time zones, or with a fast clock, may have sent events dated tomorrow.
-    let end_ms = Grain::Day.floor(now_ms) + 2 * DAY_MS;
+    let latest = Days::latest(now_ms);
     let Some(from) = from else {
         if to.is_some() {
             return Err(bad("to", "`to` needs a `from`"));
         }
-        let longest = Days { from_ms: end_ms - DAYS_MAX as i64 * DAY_MS, to_ms: end_ms };
-        return Ok(Days {
-            from_ms: first_day_ms(router, &caller.tenant, longest).await?,
-            ..longest
-        });
+        return Ok(Days { from_ms: first_day_ms(router, &caller.tenant, latest).await?, ..latest });
     };
     let has_end = to.is_some();
     let pairs =
         [("metric", metric.to_owned()), ("from", from)].into_iter().chain(to.map(|to| ("to", to)));
     let query = MetricQuery::parse(&QueryParams::from_pairs(pairs)?)?;
     let range = query.period.at(now_ms, &query.zone)?;
-    let to_ms =
-        if has_end { Grain::Day.floor(range.to_ms.saturating_sub(1)) + DAY_MS } else { end_ms };
+    let to_ms = if has_end {
+        Grain::Day.floor(range.to_ms.saturating_sub(1)) + DAY_MS
+    } else {
+        latest.to_ms
+    };
     Ok(Days { from_ms: Grain::Day.floor(range.from_ms), to_ms })
 }
 

@@ -465,8 +465,10 @@ async fn uncounted(node: &TestNode, question: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_replayed() {
-    let mut node =
-        TestNode::start_with(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
+    let mut node = TestNode::start_with(|config| {
+        (config.retention.raw, config.retention.day) = (Keep::For(Period::ZERO), Keep::Forever);
+    })
+    .await;
     let today_ms = Grain::Day.floor(node.node().app().now_ms());
     let ago = |days: i64| today_ms - days * DAY_MS;
     let early = json!({"name": "early", "event": ["buy"], "filter": ["plan:pro"]});
@@ -474,7 +476,9 @@ async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_rep
     until_surveyed(&node).await;
     buy_at(&node, ago(9)).await;
     node.set(json!({"retention.raw": "30d"})).await;
-    buy_at(&node, ago(5)).await;
+    for days in [5, 5_000, 10_000] {
+        buy_at(&node, ago(days)).await;
+    }
     let sales = json!({"name": "sales", "event": ["buy"]});
     assert!(node.post_json("/v1/definitions", &sales).await.is_ok());
     until_surveyed(&node).await;
@@ -487,6 +491,13 @@ async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_rep
     };
     assert_eq!(uncounted(&node, "metric=sales&range=30d").await, lacks(9, 4));
     assert_eq!(uncounted(&node, "formula=sales/buy&range=30d").await, lacks(9, 4));
+    // A replay reaches these days only with a range, and not all of them at once.
+    for (asked, first) in [(6_000, 5_000), (10_000, 4_999 + 4_096)] {
+        let [asked, from, to] = [asked, first, 4_999].map(|days| rfc3339(ago(days)));
+        let old = uncounted(&node, &format!("metric=sales&from={asked}&to={to}")).await;
+        let backfill = format!("tallymesh replay --metric sales --from {from} --to {to}");
+        assert_eq!(old[0]["backfill"], backfill);
+    }
     for whole in ["metric=sales&range=3d", "metric=early&range=30d", "metric=buy&range=30d"] {
         assert_eq!(uncounted(&node, whole).await, Value::Null, "{whole}");
     }

@@ -8,7 +8,8 @@ use utoipa::ToSchema;
 
 use crate::query::gap::{self, GAPS_MAX, Gap};
 use crate::query::request::TimeRange;
-use crate::time::rfc3339;
+use crate::replay::Days;
+use crate::time::{Grain, rfc3339};
 
 /// The names of sources, in the order in which a receipt lists them.
 pub(super) const SOURCES: [&str; 5] = ["hot", "warm", "cold", "rows", "raw"];
@@ -151,18 +152,26 @@ pub struct Uncounted {
 }
 
 impl Uncounted {
-    pub fn new(metric: &str, from_ms: i64, to_ms: i64) -> Self {
+    pub fn new(metric: &str, from_ms: i64, to_ms: i64, now_ms: i64) -> Self {
         let is_plain = metric.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
         let word = if is_plain {
             metric.to_owned()
         } else {
             format!("'{}'", metric.replace('\'', r"'\''"))
         };
+        // The command covers the newest days that are missing. Once they are counted, the next
+        // receipt names older ones.
+        let range = if to_ms > Days::latest(now_ms).from_ms {
+            String::new()
+        } else {
+            let days = Days::longest_until(Grain::Day.ceil(to_ms));
+            format!(" --from {} --to {}", rfc3339(from_ms.max(days.from_ms)), rfc3339(to_ms))
+        };
         Self {
             metric: metric.to_owned(),
             from: rfc3339(from_ms),
             to: rfc3339(to_ms),
-            backfill: format!("tallymesh replay --metric {word}"),
+            backfill: format!("tallymesh replay --metric {word}{range}"),
         }
     }
 

@@ -52,8 +52,9 @@ impl Sql {
         let sources: BTreeSet<&String> = found.keys().chain(counted.keys()).collect();
         let incomplete = lease.incomplete.lock();
         let by_metric = incomplete.uncounted.chunk_by(|one, next| one.metric == next.metric);
+        let now_ms = self.router.clock().wall_ms();
         let span = |times: &[UncountedTime]| {
-            Uncounted::new(&times[0].metric, times[0].from_ms, times[times.len() - 1].to_ms)
+            Uncounted::new(&times[0].metric, times[0].from_ms, times[times.len() - 1].to_ms, now_ms)
         };
         Receipt {
             complete: incomplete.uncounted.is_empty() && incomplete.lost.is_empty(),
