@@ -1,12 +1,22 @@
 //! Window grains, and arithmetic on UTC milliseconds. There is no clock here: the current time is
 //! always a parameter.
 
+use std::sync::LazyLock;
+
+use jiff::tz::TimeZoneDatabase;
 use serde::{Deserialize, Serialize};
 
 pub const SECOND_MS: i64 = 1_000;
 pub const MINUTE_MS: i64 = 60 * SECOND_MS;
 pub const HOUR_MS: i64 = 60 * MINUTE_MS;
 pub const DAY_MS: i64 = 24 * HOUR_MS;
+
+/// The time zone rules built into the program, so that every node and command gives the same answer
+/// whatever its system has installed.
+pub fn time_zones() -> &'static TimeZoneDatabase {
+    static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
+    &ZONES
+}
 
 /// Width of a window, in UTC: a minute, an hour or a day.
 #[derive(

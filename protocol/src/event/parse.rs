@@ -26,6 +26,7 @@ use std::borrow::Cow;
 pub(crate) use fallback::check_grammar;
 use fields::Fields;
 pub use guess::{GUESS_BYTES, guess};
+pub use number::from_text as quoted_number;
 pub(crate) use property::write_properties;
 pub use property::{
     Member, PropertyNames, PropertyReader, PropertySigner, Type, each_member, is_field,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jiff::tz::TimeZone;
+use tallymesh_protocol::time::time_zones;
 
 /// The PostgreSQL version that clients see. The catalog in the SQL process matches it.
 const VERSION: &str = "15.0";
@@ -164,7 +164,7 @@ fn zone(text: &str) -> Option<String> {
     if ["utc", "gmt", "z", "etc/utc", "zulu", "local"].contains(&text.to_lowercase().as_str()) {
         return Some("UTC".to_owned());
     }
-    if let Ok(zone) = TimeZone::get(text) {
+    if let Ok(zone) = time_zones().get(text) {
         return zone.iana_name().map(str::to_owned);
     }
     // Plain offsets are positive east of Greenwich. With a name in front (POSIX) they are positive

@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;
+use tallymesh_protocol::time::time_zones;
 use tallymesh_storage::clock::{Clock, SystemClock};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -125,9 +126,8 @@ pub struct SeedArgs {
     output: OutputArgs,
 }
 
-/// Uses the built-in rules, as queries do. Those of the system may be older.
 fn zone(name: &str) -> Result<TimeZone, String> {
-    TimeZoneDatabase::bundled()
+    time_zones()
         .get(name)
         .map_err(|_| "no such time zone: use a name such as `UTC` or `Europe/Berlin`".to_owned())
 }

@@ -18,7 +18,7 @@ use datafusion::logical_expr::{
 };
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
-use tallymesh_protocol::time::DAY_MS;
+use tallymesh_protocol::time::{DAY_MS, time_zones};
 
 pub const AGE: &str = "age";
 const DAY_MICROS: i64 = DAY_MS * 1_000;
@@ -89,7 +89,7 @@ pub fn strftime(pattern: &str) -> String {
 
 /// Returns a time zone as DataFusion writes it, such as `Europe/Berlin` for `europe/berlin`.
 pub fn zone(name: &str) -> String {
-    let known = TimeZone::get(name).ok();
+    let known = time_zones().get(name).ok();
     known.as_ref().and_then(TimeZone::iana_name).unwrap_or(name).to_owned()
 }
 

@@ -1,7 +1,7 @@
 //! `date_trunc` with a time zone and `at time zone`, by the same time zone database as `/v1/query`.
 //! DataFusion's versions use Arrow's database, which is older.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use datafusion::arrow::array::{AsArray, Int64Array, TimestampMicrosecondArray};
 use datafusion::arrow::compute::{DatePart, cast};
@@ -16,16 +16,15 @@ use datafusion::logical_expr::{
     Volatility,
 };
 use jiff::civil::Date;
-use jiff::tz::{AmbiguousOffset, Offset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use jiff::{Span, Timestamp};
+use tallymesh_protocol::time::time_zones;
 
 const SECOND_MICROS: i64 = 1_000_000;
-/// The built-in rules, because those of the system may differ from node to node.
-static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
 
 /// Finds a time zone by its name. UTC and fixed offsets have no rules, and are left to DataFusion.
 pub fn with_rules(name: &str) -> Option<TimeZone> {
-    ZONES.get(name).ok().filter(|zone| zone.iana_name().is_some_and(|name| name != "UTC"))
+    time_zones().get(name).ok().filter(|zone| zone.iana_name().is_some_and(|name| name != "UTC"))
 }
 
 /// `date_trunc(unit, time, zone)`, for times in UTC microseconds and a zone with rules.

@@ -12,7 +12,7 @@ use datafusion::common::{Result, exec_datafusion_err, exec_err};
 use datafusion::logical_expr::{
     ColumnarValue, ScalarFunctionArgs, ScalarUDFImpl, Signature, Volatility,
 };
-use tallymesh_protocol::event::parse::Member;
+use tallymesh_protocol::event::parse::{Member, quoted_number};
 use tallymesh_protocol::sql::{Kind, short_name};
 
 use crate::functions::json::{self, Cell};
@@ -191,11 +191,6 @@ fn property(
             Arc::new(made.finish())
         }
     })
-}
-
-/// Parses a number that was sent in quotes. It must accept the same texts as `/v1/query`.
-fn quoted_number(text: &str) -> Option<f64> {
-    text.trim_ascii().parse::<f64>().ok().filter(|number| number.is_finite())
 }
 
 fn properties(names: &[String], arrays: &[ArrayRef]) -> Result<ArrayRef> {

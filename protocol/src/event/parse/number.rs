@@ -13,7 +13,7 @@ pub(super) fn parse(text: &str) -> f64 {
 
 /// Parses a number in quotes, as decimals and CSV data are often sent. `None` if it is not a finite
 /// number.
-pub(super) fn from_text(text: &str) -> Option<f64> {
+pub fn from_text(text: &str) -> Option<f64> {
     let text = text.trim_ascii();
     // The standard library also accepts words for infinity.
     let is_number =

@@ -3,25 +3,19 @@
 pub(super) mod calendar;
 pub(super) mod compare;
 
-use std::sync::LazyLock;
-
 use jiff::civil::Weekday;
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
 
 use super::{Compare, QueryParams, StepWidth};
 use crate::error::{ErrorCode, Problem, nearest};
-use crate::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, SECOND_MS, rfc3339};
+use crate::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, SECOND_MS, rfc3339, time_zones};
 use calendar::{CalendarRange, NAMES, WEEKDAYS};
 
 /// The earliest and latest moment, 0001-01-02 and 9999-12-30. They are a day inside the limits of
 /// the calendar, so that they are valid in every time zone.
 const MOMENT_MS_MIN: i64 = -62_135_510_400_000;
 const MOMENT_MS_MAX: i64 = 253_402_128_000_000;
-
-/// The time zone rules built into the program, so that every node gives the same answer whatever
-/// its system has installed.
-static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
 
 /// A non-empty half-open range, UTC milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +94,7 @@ impl Zone {
     /// # Errors
     /// 422 for an unknown name. The error suggests the most similar one.
     pub fn parse(name: &str) -> Result<Self, Problem> {
-        match ZONES.get(name) {
+        match time_zones().get(name) {
             Ok(rules) => Ok(Self {
                 name: rules.iana_name().unwrap_or(name).to_owned(),
                 rules,
@@ -123,7 +117,7 @@ impl Zone {
                         .field("tz")
                         .did_you_mean(Some(same)));
                 }
-                let names: Vec<String> = ZONES.available().map(|n| n.to_string()).collect();
+                let names: Vec<String> = time_zones().available().map(|n| n.to_string()).collect();
                 let slip = nearest(name, names.iter().map(String::as_str));
                 let city = || {
                     names

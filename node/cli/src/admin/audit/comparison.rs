@@ -7,14 +7,14 @@ use std::path::PathBuf;
 
 use clickhouse::{Client as ClickHouse, Compression};
 use jiff::civil::Date;
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use reqwest::Url;
 use serde_json::{Map, Value, json};
 use tallymesh_clickhouse::server::Failure;
 use tallymesh_config::units::Period;
 use tallymesh_protocol::limits::ROWS_MAX;
 use tallymesh_protocol::query::answer::Lost;
-use tallymesh_protocol::time::DAY_MS;
+use tallymesh_protocol::time::{DAY_MS, time_zones};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
 use super::hints::hints;
@@ -74,7 +74,7 @@ pub async fn run(
     };
     let table = TheirTable::parse(args.against.as_deref().unwrap_or_default(), password)
         .map_err(CliError::Usage)?;
-    let zone = TimeZoneDatabase::bundled()
+    let zone = time_zones()
         .get(&args.tz)
         .map_err(|_| CliError::Usage(format!("--tz {}: there is no such time zone", args.tz)))?;
     let today = jiff::Timestamp::from_millisecond(SystemClock::new().wall_ms())
