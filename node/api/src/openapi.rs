@@ -20,8 +20,8 @@ pub use parameters::{
 };
 pub use problems::{
     CancelProblems, ChangeOneProblems, ChangeProblems, FoundProblems, IngestProblems, KeepProblems,
-    LiveProblems, LookupProblems, NamedProblems, PageProblems, ProfileProblems, PrometheusProblems,
-    QueryBodyProblems, QueryProblems, ReadyProblems, RemoveProblems, ReplaceProblems,
-    RetryProblems, RuleProblems, SetProfileProblems, StoredProblems, TableProblems, TailProblems,
-    TakeBackProblems,
+    LiveProblems, LookupProblems, NamedProblems, NamedTextProblems, PageProblems, ProfileProblems,
+    PrometheusProblems, QueryBodyProblems, QueryProblems, ReadyProblems, RemoveProblems,
+    ReplaceProblems, RetryProblems, RuleProblems, SetProfileProblems, StoredProblems,
+    TableProblems, TailProblems, TakeBackProblems,
 };

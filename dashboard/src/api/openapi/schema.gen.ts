@@ -21720,6 +21720,20 @@ export interface operations {
                     };
                 };
             };
+            /** @description `storage_failed`: a shard stopped after a storage error. */
+            503: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "storage_failed";
+                    };
+                };
+            };
         };
     };
     get_named_openapi: {

@@ -64,6 +64,8 @@ problems! {
     ReadyProblems: [BadParameter, ShardUnavailable, ShuttingDown, DiskFull];
     QueryProblems: QUERY;
     NamedProblems: QUERY, [NotFound];
+    /// Errors of reading the text of a named query, which may be in a file.
+    NamedTextProblems: [NotFound, StorageFailed];
     CancelProblems: [NotFound];
     QueryBodyProblems: QUERY, BODY, [EmptyBody, BadJson];
     IngestProblems: BODY,

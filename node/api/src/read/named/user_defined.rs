@@ -27,7 +27,7 @@ use crate::named::library::{
     NAME_BYTES_MAX, Origin, QUERIES, Saved, StoredQuery, is_name, text_of,
 };
 use crate::named::{EncodedRows, Engine, Format, Header, Kind, Parameter, Statement};
-use crate::openapi::{FoundProblems, NAMED_PARAMETERS, PageProblems, ReplaceProblems};
+use crate::openapi::{NAMED_PARAMETERS, NamedTextProblems, PageProblems, ReplaceProblems};
 use crate::read::query::RECEIPT;
 use crate::read::sql::respond;
 use crate::sql::SqlQuery;
@@ -467,7 +467,7 @@ pub(super) async fn remove_named(
             description = "The versions, newest first. A query in a file has only one.",
             body = Versions
         ),
-        FoundProblems
+        NamedTextProblems
     ))]
 pub(super) async fn versions(
     State(app): State<AppState>,

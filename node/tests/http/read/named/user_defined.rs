@@ -129,7 +129,12 @@ async fn a_file_that_cannot_be_read_is_not_taken_for_a_missing_one() {
     }
     assert!(node.get("/v1/named/daily").await.is_ok());
     assert_eq!(node.get("/v1/named").await.body["data"][4]["name"], "daily");
-    assert_eq!(node.get("/v1/named/unread").await.problem(), (503, "storage_failed"));
+    let document = node.get("/openapi.json").await.body;
+    for path in ["/v1/named/{query}", "/v1/named/{query}/versions"] {
+        let got = node.get(&path.replace("{query}", "unread")).await;
+        assert_eq!(got.problem(), (503, "storage_failed"));
+        assert!(document["paths"][path]["get"]["responses"]["503"].is_object(), "{path}");
+    }
     std::fs::remove_file(&daily).expect("removed");
     assert_eq!(node.get("/v1/named/daily").await.problem(), (404, "not_found"));
 }
