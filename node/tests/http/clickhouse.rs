@@ -27,6 +27,8 @@ const RANGE: &str = "from=2026-01-01&to=2026-01-04";
 /// In a month that ended long ago: 2024-03-05T06:00:00Z.
 const LONG_AGO_MS: i64 = 1_709_618_400_000;
 const LONG_AGO: &str = "from=2024-03-05&to=2024-03-06";
+/// Pause between two queries of a test that waits for ClickHouse. Each costs it much CPU time.
+const ASK_EVERY: Duration = Duration::from_millis(250);
 const COUNTRIES: [&str; 3] = ["GB", "US", "DE"];
 
 /// Events `from..to` at intervals of six minutes, some of them purchases.
@@ -102,7 +104,7 @@ async fn until_equal(node: &TestNode, server: &Server, when: &str) {
     for view in ["states_hourly", "states_daily"] {
         in_time(&format!("{when}: {view}"), async {
             while of_clickhouse(server, view).await.as_ref() != Some(&right) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(ASK_EVERY).await;
             }
         })
         .await;
@@ -415,7 +417,7 @@ async fn sql_of_the_usual_recipe_gives_right_numbers() {
     let right = [("2026-01-01".to_owned(), "page_view".to_owned(), 200u64, 10_000u64)];
     in_time("the daily table", async {
         while !server.ask::<(String, String, u64, u64)>(sql).await.is_ok_and(|rows| rows == right) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(ASK_EVERY).await;
         }
     })
     .await;
@@ -477,7 +479,9 @@ async fn sql_of_the_usual_recipe_gives_right_numbers() {
     // The window was written again. Rows with the right number of events but a wrong sum are found
     // too.
     in_time("the repair", async {
-        while node.audit("from=2026-01-01&to=2026-01-03").await["result"] != "agrees" {}
+        while node.audit("from=2026-01-01&to=2026-01-03").await["result"] != "agrees" {
+            tokio::time::sleep(ASK_EVERY).await;
+        }
     })
     .await;
     let change = "ALTER TABLE analytics.rollups_1d UPDATE value_sum = value_sum + 1 WHERE 1 \

@@ -189,7 +189,12 @@ impl TestNode {
 
     /// Waits until a metric fulfils a condition.
     pub async fn until(&self, name: &str, holds: impl Fn(f64) -> bool) {
-        in_time(name, async { while !holds(self.metric(name).await) {} }).await;
+        in_time(name, async {
+            while !holds(self.metric(name).await) {
+                pause().await;
+            }
+        })
+        .await;
     }
 
     /// The sum of a metric over its series.
@@ -218,6 +223,25 @@ impl ForwardClock {
     pub fn advance(&self, by_ms: i64) {
         self.passed_ms.fetch_add(by_ms.max(0).unsigned_abs(), Ordering::Relaxed);
         self.jump(by_ms.min(0));
+    }
+
+    /// Lets `step_ms` pass every few milliseconds, until a condition holds.
+    pub async fn advance_until(&self, step_ms: i64, holds: impl Fn() -> bool) {
+        in_time("a condition while time passes", async {
+            while !holds() {
+                self.advance(step_ms);
+                tokio::time::sleep(Duration::from_millis(4)).await;
+            }
+        })
+        .await;
+    }
+
+    /// Lets `step_ms` pass every few milliseconds, until `wait` ends.
+    pub async fn advance_during(&self, step_ms: i64, wait: impl Future<Output = ()>) {
+        tokio::select! {
+            () = wait => {}
+            () = self.advance_until(step_ms, || false) => {}
+        }
     }
 
     /// Sets the wall clock, although no time passes.
@@ -250,6 +274,12 @@ pub async fn in_time<T>(what: &str, wait: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, wait)
         .await
         .unwrap_or_else(|_| panic!("{what}: nothing for {PATIENCE:?}"))
+}
+
+/// Waits before a condition is checked again. Polling without a pause would take a whole core away
+/// from the node and from other tests.
+pub async fn pause() {
+    tokio::time::sleep(Duration::from_millis(40)).await;
 }
 
 /// The ClickHouse binary for tests, or `None` if it is not installed.

@@ -26,7 +26,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
 
-use super::harness::{ForwardClock, TestNode, in_time, run_command};
+use super::harness::{ForwardClock, TestNode, in_time, pause, run_command};
 
 /// 2026-01-01T00:00:00Z.
 const NEW_YEAR_MS: i64 = 1_767_225_600_000;
@@ -133,7 +133,7 @@ async fn until_files(node: &TestNode, events: &[u64]) -> Vec<String> {
             {
                 return files.into_iter().map(|file| file.name).collect::<Vec<String>>();
             }
-            tokio::task::yield_now().await;
+            pause().await;
         }
     })
     .await
@@ -383,18 +383,15 @@ async fn an_orphan_is_deleted_after_a_day_though_no_process_lives_that_long() {
     let stored = has(".parquet").expect("a file was stored");
     let orphan = stored.with_file_name("0-orphan.parquet");
     std::fs::write(&orphan, "left by a crash").expect("writes");
-    // A second passes with each look, until a sweep has noted the orphan.
-    let passing = |holds: bool| {
-        clock.advance(if holds { 0 } else { 1_000 });
-        holds
-    };
-    node.until("tallymesh_history_up", |_| passing(has("_orphans/0.json").is_some())).await;
+    // Time passes until a sweep has noted the orphan.
+    clock.advance_until(1_000, || has("_orphans/0.json").is_some()).await;
     assert!(orphan.exists(), "a query may still need it");
 
     node.stop().await;
     clock.advance(86_400_000);
     node.restart_with(|_| {}).await;
-    node.until("tallymesh_history_files_deleted_total", |files| passing(files >= 1.0)).await;
+    let deleted = node.until("tallymesh_history_files_deleted_total", |files| files >= 1.0);
+    clock.advance_during(1_000, deleted).await;
     assert!(!orphan.exists());
     assert_eq!(count(&numbers(&node).await), 30_000);
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::json;
 use tallymesh_node::config::units::Period;
 
-use crate::http::harness::{TestNode, in_time, lines};
+use crate::http::harness::{TestNode, in_time, lines, pause};
 
 /// Runs `tallymesh audit`. Returns its exit code and the table.
 async fn command(url: &str) -> (i32, String) {
@@ -83,8 +83,12 @@ async fn an_audit_says_what_each_layer_has_and_names_the_one_that_was_damaged() 
         "{health}"
     );
     // After the next snapshot, that part of the log is no longer needed.
-    in_time("the next snapshot", async { while node.audit("").await["result"] != "agrees" {} })
-        .await;
+    in_time("the next snapshot", async {
+        while node.audit("").await["result"] != "agrees" {
+            pause().await;
+        }
+    })
+    .await;
     assert_eq!(command(&node.node().url()).await.0, 0);
     assert_eq!(node.get("/health").await.body["status"], "ok");
 
@@ -116,7 +120,12 @@ async fn a_stopped_shard_makes_an_audit_incomplete() {
     assert!(
         node.post_json("/v1/backups", &json!({"url": node.dir().join("backup")})).await.is_ok()
     );
-    in_time("it stops", async { while node.get("/health").await.is_ok() {} }).await;
+    in_time("it stops", async {
+        while node.get("/health").await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     std::fs::rename(&away, &dir).expect("moves back");
     let (code, table) = command(&node.url("")).await;
     assert!(code == 3 && table.contains("shard 0"), "{code} {table}");

@@ -8,7 +8,9 @@ use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
 
-use crate::http::harness::{ForwardClock, TestNode, answer, in_time, run_command, until_surveyed};
+use crate::http::harness::{
+    ForwardClock, TestNode, answer, in_time, pause, run_command, until_surveyed,
+};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -87,8 +89,12 @@ async fn an_import_with_wrong_times_is_taken_back_and_sent_again() {
     );
     for _ in 0..2 {
         assert_eq!(numbers(&node).await, numbers(&right).await);
-        in_time("an audit", async { while node.audit("range=7d").await["result"] != "agrees" {} })
-            .await;
+        in_time("an audit", async {
+            while node.audit("range=7d").await["result"] != "agrees" {
+                pause().await;
+            }
+        })
+        .await;
         node.restart_with(|_| {}).await;
     }
     let log = node.get("/v1/audit-log").await.body.to_string();

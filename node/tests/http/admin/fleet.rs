@@ -11,7 +11,7 @@ use tallymesh_node::config::units::OrAuto;
 use tallymesh_node::config::{Config, Sources};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use crate::http::harness::{Answer, TestNode, check, in_time};
+use crate::http::harness::{Answer, TestNode, check, in_time, pause};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -73,8 +73,12 @@ async fn fleet() -> Vec<TestNode> {
 
 async fn whole(nodes: &[TestNode]) {
     for node in nodes {
-        in_time("a whole node", async { while !node.get("/ready?copies=all").await.is_ok() {} })
-            .await;
+        in_time("a whole node", async {
+            while !node.get("/ready?copies=all").await.is_ok() {
+                pause().await;
+            }
+        })
+        .await;
     }
 }
 
@@ -96,7 +100,12 @@ async fn a_node_without_a_majority_is_not_ready_and_says_whom_it_misses() {
     for other in others {
         other.stop().await;
     }
-    in_time("a node that is not ready", async { while alone.get("/ready").await.is_ok() {} }).await;
+    in_time("a node that is not ready", async {
+        while alone.get("/ready").await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     let ready = alone.get("/ready").await;
     assert_eq!(ready.problem(), (503, "shard_unavailable"));
     assert!(
@@ -250,11 +259,18 @@ async fn a_machine_that_was_replaced_and_returns_is_told_so() {
     .await;
     nodes[2].restart_with(|_| {}).await;
     in_time("the word", async {
-        while !detail(&nodes[2].get("/ready").await).contains("this node was replaced") {}
+        while !detail(&nodes[2].get("/ready").await).contains("this node was replaced") {
+            pause().await;
+        }
     })
     .await;
     assert_eq!(nodes[2].get("/health").await.body["status"], "failing");
-    in_time("the heir", async { while !heir.get("/ready").await.is_ok() {} }).await;
+    in_time("the heir", async {
+        while !heir.get("/ready").await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     heir.stop().await;
     stop(&mut nodes).await;
 }
@@ -341,7 +357,9 @@ async fn one_entry_grows_to_three_and_nothing_is_restarted() {
     let mut nodes = vec![first, second, third];
     whole(&nodes).await;
     in_time("three copies", async {
-        while nodes[1].get("/v1/cluster").await.body["may_lose"] != 1 {}
+        while nodes[1].get("/v1/cluster").await.body["may_lose"] != 1 {
+            pause().await;
+        }
     })
     .await;
     for node in &nodes {

@@ -10,7 +10,9 @@ use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_supervision::ActorState::Running;
 
-use crate::http::harness::{TestNode, TightDisk, answer, check, in_time, lines, run_command};
+use crate::http::harness::{
+    TestNode, TightDisk, answer, check, in_time, lines, pause, run_command,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {
@@ -28,7 +30,12 @@ async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {
             .header("content-type", "application/x-ndjson")
             .body(lines(10..20)),
     ));
-    in_time("a node that is not ready", async { while node.get("/ready").await.is_ok() {} }).await;
+    in_time("a node that is not ready", async {
+        while node.get("/ready").await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     let ready = node.get("/ready").await;
     assert_eq!(ready.problem(), (503, "shard_unavailable"));
     assert!(ready.body["detail"].as_str().expect("text").contains("the disk hangs"), "{ready:?}");
@@ -47,7 +54,12 @@ async fn a_disk_that_hangs_is_told_and_the_node_goes_on_when_it_does() {
 
     disk.go_on();
     assert_eq!(waiting.await.expect("no panic").counts(), (200, 10, 0, 0), "it was in time");
-    in_time("a node that is ready", async { while !node.get("/ready").await.is_ok() {} }).await;
+    in_time("a node that is ready", async {
+        while !node.get("/ready").await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     assert_eq!(node.get("/health").await.body["status"], "ok");
     assert!(node.metric("tallymesh_log_write_pending_seconds").await < 1.0);
 }
@@ -86,7 +98,12 @@ async fn a_full_disk_is_told_and_the_node_goes_on_when_there_is_room() {
     assert!(node.get("/v1/query?metric=page_view&range=1h").await.is_ok());
 
     disk.set_capacity(Some(1 << 40));
-    in_time("a node that is ready", async { while !node.get("/ready").await.is_ok() {} }).await;
+    in_time("a node that is ready", async {
+        while !node.get("/ready").await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     assert!(node.post_ndjson(lines(end - 2_000..end)).await.is_ok());
     let counted = |node: &TestNode| -> u64 {
         let shards = node.node().app().router.local().running();

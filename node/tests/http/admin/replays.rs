@@ -10,7 +10,7 @@ use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 use tallymesh_storage::shard::ShardState;
 
-use crate::http::harness::{TestNode, answer, in_time, until_surveyed};
+use crate::http::harness::{TestNode, answer, in_time, pause, until_surveyed};
 
 const NAMES: [&str; 2] = ["signup", "page_view"];
 
@@ -200,8 +200,12 @@ async fn windows_that_left_for_files_are_made_anew_as_well() {
             "after {restarts} restarts"
         );
         assert!(node.get(table).await.is_ok(), "the table waits for files without the old windows");
-        in_time("an audit", async { while node.audit("range=7d").await["result"] != "agrees" {} })
-            .await;
+        in_time("an audit", async {
+            while node.audit("range=7d").await["result"] != "agrees" {
+                pause().await;
+            }
+        })
+        .await;
         node.restart_with(|_| {}).await;
     }
 }

@@ -7,7 +7,7 @@ use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{Grain, HOUR_MS, rfc3339};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use crate::http::harness::{TestNode, answer, in_time, run_command};
+use crate::http::harness::{TestNode, answer, in_time, pause, run_command};
 
 async fn setting(node: &TestNode, name: &str) -> Value {
     let settings = node.get("/v1/settings").await.body;
@@ -199,7 +199,9 @@ async fn a_tenant_can_be_kept_for_less_time_than_others() {
     };
     let expired = "tallymesh_shard_expired_windows_total{shard=\"0\"} 10\n";
     in_time("minutes that expire", async {
-        while !get(admin, "/metrics").await.body.as_str().expect("text").contains(expired) {}
+        while !get(admin, "/metrics").await.body.as_str().expect("text").contains(expired) {
+            pause().await;
+        }
     })
     .await;
     let (from, to) = (rfc3339(hour), rfc3339(hour + HOUR_MS));

@@ -8,7 +8,7 @@ use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
 
 use super::history::{EVENTS, until_number, until_warning, with_events};
 use super::*;
-use crate::http::harness::ForwardClock;
+use crate::http::harness::{ForwardClock, pause};
 use crate::http::lake::crowded;
 
 const MUTATIONS: &str = "SELECT count() FROM system.mutations";
@@ -48,7 +48,12 @@ async fn a_person_is_forgotten_in_clickhouse_after_their_events_have_expired_her
     clock.advance(2 * HOUR_MS);
     assert!(node.post_ndjson(events(100, 101)).await.is_ok());
     let listed = format!("/v1/events?metric=buy&{RANGE}");
-    in_time("expiry", async { while !node.get(&listed).await.body["data"][1].is_null() {} }).await;
+    in_time("expiry", async {
+        while !node.get(&listed).await.body["data"][1].is_null() {
+            pause().await;
+        }
+    })
+    .await;
 
     clickhouse.kill();
     for users in [["u5", "nobody"], ["nobody", "u5"]] {

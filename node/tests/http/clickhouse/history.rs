@@ -8,7 +8,7 @@ use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::*;
-use crate::http::harness::ForwardClock;
+use crate::http::harness::{ForwardClock, pause};
 use crate::http::lake::repair::{empty_memory, lose, repair};
 use crate::http::lake::{crowded, files};
 
@@ -55,14 +55,23 @@ async fn clickhouse_has_what_left_the_shards_for_files() {
     let audit = node.audit("from=2026-01-01&to=2026-01-11").await;
     assert_eq!(audit["result"], "agrees", "{audit}");
     let all = Some(of_the_node(&node).await);
-    in_time("late events", async { while of_clickhouse(&server, "states_daily").await != all {} })
-        .await;
+    in_time("late events", async {
+        while of_clickhouse(&server, "states_daily").await != all {
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+    })
+    .await;
     assert_eq!(hours().await, before);
 
     // The later hours of the last of those days are still compared, and written again.
     let evening = events_at(2_000, 2_030, |_| NEW_YEAR_MS + 71 * HOUR_MS);
     assert_eq!(node.post_ndjson(evening).await.status, 200);
-    in_time("the evening", async { while hours().await == before {} }).await;
+    in_time("the evening", async {
+        while hours().await == before {
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+    })
+    .await;
     node.restart_with(|config| config.clickhouse.url.clear()).await;
     let whole = hours().await;
     let delete = "ALTER TABLE analytics.rollups_1h DELETE WHERE time = toDateTime('2026-01-03 \
@@ -70,7 +79,12 @@ async fn clickhouse_has_what_left_the_shards_for_files() {
     server.run(delete).await.expect("deletes");
     assert_eq!(hours().await, before);
     node.restart_with(with_clickhouse).await;
-    in_time("the evening is back", async { while hours().await != whole {} }).await;
+    in_time("the evening is back", async {
+        while hours().await != whole {
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+    })
+    .await;
 }
 
 /// Some events were moved to files before the export was configured, some are sent twice, and some
@@ -286,7 +300,12 @@ async fn expired_events_are_not_exported() {
     clock.advance(2 * HOUR_MS);
     assert!(node.post_ndjson(events(100, 110)).await.is_ok());
     let listed = format!("/v1/events?metric=buy&{RANGE}");
-    in_time("expiry", async { while !node.get(&listed).await.body["data"][2].is_null() {} }).await;
+    in_time("expiry", async {
+        while !node.get(&listed).await.body["data"][2].is_null() {
+            pause().await;
+        }
+    })
+    .await;
     node.restart_with(with_events(clickhouse.url())).await;
     until_number(&server, &format!("{EVENTS} WHERE event = 'page_view'"), 88).await;
     assert_eq!(server.ask(&format!("{EVENTS} WHERE event = 'buy'")).await, Ok(vec![(2,)]));

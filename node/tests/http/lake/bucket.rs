@@ -13,7 +13,7 @@ use axum::response::IntoResponse;
 use serde_json::Value;
 
 use super::{AUDITED, files};
-use crate::http::harness::{TestNode, answer, client, in_time};
+use crate::http::harness::{TestNode, answer, client, in_time, pause};
 use crate::http::process::{Running, program};
 
 /// Lists all files of a directory, as S3 lists a bucket.
@@ -43,6 +43,7 @@ async fn audit_of(running: &Running, range: &str) -> Value {
             if audit["running"].is_null() {
                 return audit;
             }
+            pause().await;
         }
     })
     .await

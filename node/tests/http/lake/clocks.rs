@@ -58,11 +58,7 @@ async fn a_full_disk_deletes_nothing_of_the_future() {
         let agreed = node.node().app().router.agreed();
         agreed.state().evicted_raw_ms.max(agreed.state().evicted.minute_ms)
     };
-    node.until("tallymesh_history_up", |_| {
-        clock.advance(1_000);
-        evicted().is_some()
-    })
-    .await;
+    clock.advance_until(1_000, || evicted().is_some()).await;
     assert!(evicted() < Some(clock.wall_ms() - TEN_YEARS_MS));
 }
 

@@ -6,7 +6,7 @@ use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::HOUR_MS;
 
 use super::{NEW_YEAR_MS, until_files};
-use crate::http::harness::{ForwardClock, TestNode, in_time};
+use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
 
 const DAY: &str = "from=2026-01-01&to=2026-01-02";
 
@@ -29,7 +29,12 @@ async fn expired_events_leave_their_file_and_their_day_is_not_counted_again() {
 
     node.set(json!({"retention.metrics": r#"{ debug = { raw = "1h" } }"#})).await;
     let listed = format!("/v1/events?metric=debug&{DAY}");
-    in_time("expiry", async { while node.get(&listed).await.body["data"] != json!([]) {} }).await;
+    in_time("expiry", async {
+        while node.get(&listed).await.body["data"] != json!([]) {
+            pause().await;
+        }
+    })
+    .await;
     node.set(json!({"retention.metrics": "{}"})).await;
     until_files(&node, &[1]).await;
 

@@ -11,7 +11,7 @@ use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
 
 use super::{NEW_YEAR_MS, crowded, files, numbers, roomy, send};
-use crate::http::harness::{ForwardClock, ON_A_HUGE_DISK, TestNode, TightDisk, in_time};
+use crate::http::harness::{ForwardClock, ON_A_HUGE_DISK, TestNode, TightDisk, in_time, pause};
 
 const LARGE_EVENTS: i64 = 3_000;
 
@@ -128,17 +128,32 @@ async fn a_backlog_is_never_deleted_and_only_a_full_disk_refuses_events() {
     node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes > 0.0).await;
     let is_told =
         |told: String| told.contains("cannot be written") && told.contains("more than its share");
-    in_time("both warnings", async { while !is_told(warnings(&node).await) {} }).await;
+    in_time("both warnings", async {
+        while !is_told(warnings(&node).await) {
+            pause().await;
+        }
+    })
+    .await;
 
     let event = |id: &str| json!({"event_id": id, "event": "page_view", "timestamp": NEW_YEAR_MS});
     let post = async |id: &str| node.post_ndjson(event(id).to_string()).await.status;
     assert_eq!(post("first").await, 200);
     free_bytes.store(0, Ordering::Relaxed);
-    in_time("a refusal", async { while post("first").await != 507 {} }).await;
+    in_time("a refusal", async {
+        while post("first").await != 507 {
+            pause().await;
+        }
+    })
+    .await;
     assert_eq!(post("second").await, 507);
     assert_eq!(raw_count(&node).await, LARGE_EVENTS + 1);
     free_bytes.store(1 << 39, Ordering::Relaxed);
-    in_time("room", async { while post("second").await != 200 {} }).await;
+    in_time("room", async {
+        while post("second").await != 200 {
+            pause().await;
+        }
+    })
+    .await;
 
     let url = node.dir().join(ON_A_HUGE_DISK).display().to_string();
     node.restart_with(|config| config.lake.url = url).await;
@@ -168,12 +183,7 @@ async fn on_a_full_disk_orphans_go_before_any_history() {
     free_bytes.store((1 << 20) + 1, Ordering::Relaxed);
     let began_ms = clock.wall_ms();
     let is_evicted = || node.node().app().router.agreed().state().evicted_raw_ms.is_some();
-    // A second passes with each look.
-    node.until("tallymesh_history_up", |_| {
-        clock.advance(1_000);
-        is_evicted()
-    })
-    .await;
+    clock.advance_until(1_000, is_evicted).await;
     assert!(!orphan.exists() && clock.wall_ms() - began_ms < DAY_MS);
     free_bytes.store(1 << 39, Ordering::Relaxed);
 }
@@ -208,12 +218,8 @@ async fn minutes_in_a_file_of_many_days_are_deleted_in_the_end() {
     }
     node.until("tallymesh_shard_file_bytes", |bytes| bytes > 0.0).await;
     node.restart_with(|config| config.lake.disk_max = Share(0.0)).await;
-    // A second passes with each look.
-    node.until("tallymesh_shard_file_bytes", |bytes| {
-        clock.advance(1_000);
-        bytes == 0.0
-    })
-    .await;
+    let evicted = node.until("tallymesh_shard_file_bytes", |bytes| bytes == 0.0);
+    clock.advance_during(1_000, evicted).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -252,11 +258,8 @@ async fn small_tables_stay_while_history_fills_its_share() {
     clock.advance(2 * MINUTE_MS);
     // That is about 1 MiB.
     node.restart_with(|config| config.lake.disk_max = Share(1e-6)).await;
-    node.until("tallymesh_shard_evicted_events_total", |events| {
-        clock.advance(1_000);
-        events > 0.0
-    })
-    .await;
+    let evicted = node.until("tallymesh_shard_evicted_events_total", |events| events > 0.0);
+    clock.advance_during(1_000, evicted).await;
     let answer = node.get(table).await;
     assert!(answer.is_ok(), "{answer:?}");
 }

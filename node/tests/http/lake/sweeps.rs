@@ -58,11 +58,7 @@ impl Tight {
 
     /// Lets ten seconds pass with each look.
     async fn until(&self, holds: impl Fn() -> bool) {
-        let passing = |_: f64| {
-            self.clock.advance(10_000);
-            holds()
-        };
-        self.node.until("tallymesh_history_up", passing).await;
+        self.clock.advance_until(10_000, holds).await;
     }
 
     fn add_orphan(&self, name: &str) -> PathBuf {

@@ -11,7 +11,7 @@ use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 
 use super::{NEW_YEAR_MS, crowded, files, flip, send};
-use crate::http::harness::{TestNode, TightDisk, answer, clickhouse, in_time, lines};
+use crate::http::harness::{TestNode, TightDisk, answer, clickhouse, in_time, lines, pause};
 
 /// Quantiles by their names in the API.
 const QUANTILES: [(&str, &str); 3] = [("p10", "0.1"), ("p95", "0.95"), ("p99.9", "0.999")];
@@ -343,7 +343,12 @@ async fn an_audit_finds_a_table_that_lacks_something_and_has_it_written_anew() {
     assert!(in_time("the damage is found", found).await, "in the tables alone");
     std::fs::remove_file(files(&copies).first().expect("some are in memory alone"))
         .expect("removes");
-    in_time("it is mended", async { while node.audit(range).await["result"] != "agrees" {} }).await;
+    in_time("it is mended", async {
+        while node.audit(range).await["result"] != "agrees" {
+            pause().await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -364,7 +369,12 @@ async fn a_disk_that_is_nearly_full_has_no_room_for_tables_and_takes_events() {
     // Leave enough free space for writes, but too little for tables.
     free_bytes.store(3 << 19, Ordering::Relaxed);
     node.restart_with(|_| {}).await;
-    in_time("room", async { while tables.exists() || node.get(table).await.is_ok() {} }).await;
+    in_time("room", async {
+        while tables.exists() || node.get(table).await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     let refused = node.get(table).await;
     assert!(
         refused.problem().0 == 503 && refused.body["detail"].to_string().contains("nearly full"),

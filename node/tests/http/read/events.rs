@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{Keep, Period};
 
-use crate::http::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, TestNode, answer, in_time, pause};
 
 fn event(n: usize) -> Value {
     let (name, plan) = (["page_view", "purchase", "error_occurred"][n % 3], ["free", "pro"][n % 2]);
@@ -142,8 +142,12 @@ async fn a_cluster_that_keeps_none_counts_and_says_so_and_may_change_its_mind() 
     let past = node.get("/v1/query?metric=page_view&range=1h&as_of=2100-01-01").await.body;
     assert_eq!(past["receipt"]["complete"], false, "{past}");
     node.set(json!({"retention.raw": "0s"})).await;
-    in_time("events that go", async { while !read(&node, "metric=page_view").await.is_empty() {} })
-        .await;
+    in_time("events that go", async {
+        while !read(&node, "metric=page_view").await.is_empty() {
+            pause().await;
+        }
+    })
+    .await;
     assert_eq!(count(&node, "metric=page_view").await, sent as u64);
     node.until("tallymesh_shard_expired_events_total", |events| events == 1.0).await;
 }

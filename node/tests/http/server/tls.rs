@@ -6,7 +6,7 @@ use reqwest::{Certificate, Version};
 use tallymesh_node::certs::CertsDir;
 use tallymesh_storage::clock::SystemClock;
 
-use crate::http::harness::{TestNode, client, in_time};
+use crate::http::harness::{TestNode, client, in_time, pause};
 use tallymesh_node::config::units::Period;
 
 const HOST: &str = "127.0.0.1";
@@ -46,7 +46,12 @@ async fn clients_speak_tls_and_a_new_certificate_needs_no_restart() {
     assert!(client().get(&url).send().await.is_err(), "who trusts nobody is not fooled");
 
     let second = issue(dir.path());
-    in_time("the new certificate", async { while second.get(&url).send().await.is_err() {} }).await;
+    in_time("the new certificate", async {
+        while second.get(&url).send().await.is_err() {
+            pause().await;
+        }
+    })
+    .await;
     assert!(first.get(&url).send().await.is_err(), "the old one is gone");
     std::fs::write(dir.path().join("cert.pem"), "no certificate").expect("written");
     // The invalid certificate is refused and logged; the old one stays in use.

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::{Bots, Config};
 
-use crate::http::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, TestNode, answer, in_time, pause};
 
 const CHROME: &str = "Mozilla/5.0 (Windows NT 10.0; Win64; x64) AppleWebKit/537.36 (KHTML, like \
                       Gecko) Chrome/139.0.0.0 Safari/537.36";
@@ -151,7 +151,12 @@ async fn a_new_file_of_places_is_used_without_a_restart_and_a_broken_one_is_not(
     write(&path, &[("9.0.0.0/8", place("US", "Ohio", "Akron"))]);
     comes("US").await;
     std::fs::write(&path, b"half of a file").expect("written");
-    in_time("a warning", async { while !warned("the previous one stays in use").await {} }).await;
+    in_time("a warning", async {
+        while !warned("the previous one stays in use").await {
+            pause().await;
+        }
+    })
+    .await;
     let before = counts(&node, "view", "country_code").await;
     assert!(visit(&node, "9.9.9.9", json!({"event": "view"})).await.is_ok());
     let after = counts(&node, "view", "country_code").await;

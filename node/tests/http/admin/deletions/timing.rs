@@ -8,7 +8,7 @@ use tallymesh_node_services::replay::order::{self, Order};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 use super::send;
-use crate::http::harness::{ForwardClock, TestNode, answer, in_time, until_surveyed};
+use crate::http::harness::{ForwardClock, TestNode, answer, in_time, pause, until_surveyed};
 
 /// One event of a user, some days ago.
 fn event(node: &TestNode, name: &str, user: &str) -> Value {
@@ -48,7 +48,12 @@ async fn events_that_arrive_after_the_request_stay() {
     clock.advance(3_000);
     send(&node, Some("oops"), &event(&node, "buy", "right")).await;
     let is_running = async || node.text("/v1/events/deletions").await.contains("\"running\"");
-    in_time("the deletion", async { while is_running().await {} }).await;
+    in_time("the deletion", async {
+        while is_running().await {
+            pause().await;
+        }
+    })
+    .await;
     assert_eq!(counted(&node, "buy").await, json!([1, true]));
     assert_eq!(
         node.get("/v1/events?metric=buy&range=7d").await.body["data"][0]["user_id"],

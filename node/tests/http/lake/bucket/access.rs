@@ -7,7 +7,7 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::IntoResponse;
 
 use super::{listen, serve};
-use crate::http::harness::{TestNode, answer, client, in_time};
+use crate::http::harness::{TestNode, answer, client, in_time, pause};
 use crate::http::lake::roomy;
 use crate::http::process::Running;
 
@@ -32,7 +32,12 @@ const DENIAL: &str = "<Error><Code>AccessDenied</Code><Message>arn:aws:iam::1:ro
 async fn until_warnings(running: &Running, holds: impl Fn(&str) -> bool) {
     let (client, url) = (client(), format!("{}/health", running.url));
     let told = async || answer(client.get(&url)).await.body["warnings"].to_string();
-    in_time("the warnings", async { while !holds(&told().await) {} }).await;
+    in_time("the warnings", async {
+        while !holds(&told().await) {
+            pause().await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use tallymesh_storage::clock::Clock;
 
 use super::{people, send};
 use crate::http::backups::{at, back_up, bring};
-use crate::http::harness::{ForwardClock, TestNode, in_time};
+use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
 
 const ROWS: &str = "tallymesh_shard_journey_rows";
 const WAITING: &str = "tallymesh_shard_journey_rows_waiting";
@@ -231,7 +231,12 @@ async fn rows_that_have_to_wait_are_told_of_and_are_in_a_backup_once() {
     let [backups, restored] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     back_up(&node, json!({"url": backups.path().display().to_string()})).await;
     delivered(&node, 2.0 * VISIT_EVENTS).await;
-    in_time("no warning", async { while warnings(&node).await.contains("journey rows") {} }).await;
+    in_time("no warning", async {
+        while warnings(&node).await.contains("journey rows") {
+            pause().await;
+        }
+    })
+    .await;
 
     bring(&node, backups.path(), &at(&node, restored.path())).await.expect("restored");
     node.restart_with(|config| config.node.data_dir = restored.path().display().to_string()).await;

@@ -12,7 +12,7 @@ use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Period};
 
 use super::{ask, node, program, rows};
-use crate::http::harness::{TestNode, TightDisk, in_time};
+use crate::http::harness::{TestNode, TightDisk, in_time, pause};
 
 async fn count(node: &TestNode) -> u64 {
     rows(node, "select count(*) from events").await[0][0].as_u64().expect("a number")
@@ -241,7 +241,12 @@ async fn queries_need_free_space_but_do_not_pause_with_open_tables() {
     // That is nearly full.
     free_bytes.store(3 << 19, Ordering::Relaxed);
     node.restart_with(|_| {}).await;
-    in_time("a pause", async { while tables.exists() || node.get(table).await.is_ok() {} }).await;
+    in_time("a pause", async {
+        while tables.exists() || node.get(table).await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
     let users = "select user_id from events";
     let refused = ask(&node, users).await;
     assert!(refused.body.to_string().contains("no room for SQL"), "{refused:?}");

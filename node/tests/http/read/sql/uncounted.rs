@@ -6,7 +6,7 @@ use tallymesh_node::config::units::Keep;
 use tokio_postgres::{AsyncMessage, NoTls};
 
 use super::{ask, node};
-use crate::http::harness::{TestNode, answer, in_time, until_surveyed};
+use crate::http::harness::{TestNode, answer, in_time, pause, until_surveyed};
 
 const SALES: &str = "select sum(count) from rollups_1d where metric = 'käufe'";
 
@@ -73,7 +73,12 @@ async fn the_receipt_names_uncounted_times_unless_the_filters_exclude_them() {
         assert!(got["receipt"]["complete"] == false || got["rows"] == json!([[2]]), "{got}");
         got["receipt"]["complete"] == true
     };
-    in_time("the replay", async { while !is_complete().await {} }).await;
+    in_time("the replay", async {
+        while !is_complete().await {
+            pause().await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
