@@ -61,10 +61,12 @@ async fn send(node: &TestNode, events: &[Event]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_truth_lies_within_the_stated_error() {
     let mut random = Random::new(7);
-    let events = events(&mut random);
+    let mut events = events(&mut random);
     let clock = TestClock::at(NOW);
     let node = turned_node(&clock, |_| {}).await;
     send(&node, &events).await;
+    // Sorted once, so that the values of each query are in order already.
+    events.sort_by(|a, b| a.value.total_cmp(&b.value));
     // Half of the queries read sealed and rolled-up windows.
     let (mut within, mut estimated, mut kinds) = (0, 0, HashMap::new());
     for question in 0..QUESTIONS {
@@ -93,25 +95,23 @@ async fn the_truth_lies_within_the_stated_error() {
             .await;
         let (values, receipt) = (&got.body["data"][0]["values"], &got.body["receipt"]);
         assert_eq!(values["count"], matching.len(), "{got:?}");
-        let users: BTreeSet<usize> = matching.iter().map(|e| e.user).collect();
+        let users = distinct_users(&matching);
         for label in ["users", "sessions"] {
             let (estimate, error) = (
                 values[label].as_f64().expect("a number"),
                 receipt["error"][label].as_f64().expect("stated"),
             );
-            let off = (estimate - users.len() as f64).abs();
+            let off = (estimate - users as f64).abs();
             if error == 0.0 {
                 assert_eq!(
-                    off,
-                    0.0,
-                    "{label} of {countries:?} is not exact: {estimate}, not {}",
-                    users.len()
+                    off, 0.0,
+                    "{label} of {countries:?} is not exact: {estimate}, not {users}"
                 );
             }
-            within += usize::from(off <= error * users.len() as f64);
+            within += usize::from(off <= error * users as f64);
             estimated += usize::from(error > 0.0);
             let size = ["up to 1 000", "up to 16 000", "more"]
-                [usize::from(users.len() > 1_000) + usize::from(users.len() > 16_000)];
+                [usize::from(users > 1_000) + usize::from(users > 16_000)];
             *kinds.entry((size, error > 0.0)).or_insert(0) += 1;
         }
         quantiles(&matching, values, receipt);
@@ -125,6 +125,15 @@ async fn the_truth_lies_within_the_stated_error() {
         share >= 0.95 && estimated > QUESTIONS / 2,
         "{share} of which {estimated} were estimated"
     );
+}
+
+fn distinct_users(events: &[&Event]) -> usize {
+    let (mut is_seen, mut users) = (vec![false; USERS], 0);
+    for event in events {
+        users += usize::from(!is_seen[event.user]);
+        is_seen[event.user] = true;
+    }
+    users
 }
 
 fn quantiles(matching: &[&Event], values: &Value, receipt: &Value) {

@@ -7,10 +7,11 @@ pub const MINUTE: i64 = 60_000;
 pub const HOUR: i64 = 60 * MINUTE;
 pub const DAY: i64 = 24 * HOUR;
 
-/// Days since 1970-01-01, counted year by year and month by month.
+/// Days since 1970-01-01, from the lengths of the years and months before.
 pub fn days(year: i64, month: i64, day: i64) -> i64 {
     let is_leap = |y: i64| (y % 4 == 0 && y % 100 != 0) || y % 400 == 0;
-    let years: i64 = (1970..year).map(|y| if is_leap(y) { 366 } else { 365 }).sum();
+    let leap_years_through = |y: i64| y / 4 - y / 100 + y / 400;
+    let years = 365 * (year - 1970) + leap_years_through(year - 1) - leap_years_through(1969);
     let lengths = [31, if is_leap(year) { 29 } else { 28 }, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
     years + lengths[..month as usize - 1].iter().sum::<i64>() + day - 1
 }
