@@ -1,9 +1,10 @@
-# Runs SQL in DuckDB with a node attached as `tm`: attach.py URL MACROS SQL. Prints rows as JSON.
+# Runs SQL in DuckDB with a node attached as `tm`: attach.py URL MACROS SQL...
+# Prints the rows of each statement as JSON.
 import glob, importlib.util, json, os, sys
 
 import duckdb
 
-url, macros, sql = sys.argv[1:]
+url, macros, *statements = sys.argv[1:]
 connection = duckdb.connect()
 # Among the rows it would be no JSON.
 connection.execute("SET enable_progress_bar = false")
@@ -14,4 +15,4 @@ for name in ("avro", "httpfs", "iceberg"):
     connection.execute(f"LOAD '{extension}'")
 connection.execute(open(macros).read())
 connection.execute(f"ATTACH 'tallymesh' AS tm (TYPE iceberg, ENDPOINT '{url}/iceberg', AUTHORIZATION_TYPE 'none')")
-print(json.dumps(connection.execute(sql).fetchall()))
+print(json.dumps([connection.execute(sql).fetchall() for sql in statements]))

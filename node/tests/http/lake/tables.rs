@@ -36,13 +36,25 @@ pub(super) fn duckdb() -> Option<PathBuf> {
     Some(path)
 }
 
-pub(super) async fn ask(program: &PathBuf, node: &TestNode, sql: &str) -> Value {
+pub(super) async fn ask(program: &Path, node: &TestNode, sql: &str) -> Value {
+    let [rows] = ask_all(program, node, [sql]).await;
+    rows
+}
+
+/// Returns the rows of some queries. DuckDB takes longer to start than to answer them.
+async fn ask_all<const N: usize>(
+    program: &Path,
+    node: &TestNode,
+    queries: [&str; N],
+) -> [Value; N] {
     let mut command = Command::new(program);
     command
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http/lake/attach.py"))
         .arg(node.node().url());
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/lake/duckdb.sql")).arg(sql);
-    serde_json::from_slice(&run(sql, command).await).expect("JSON")
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/lake/duckdb.sql")).args(queries);
+    let printed = run(&queries.join("; "), command).await;
+    let mut answers: Vec<Value> = serde_json::from_slice(&printed).expect("JSON");
+    std::array::from_fn(|at| answers[at].take())
 }
 
 /// Runs a program to its end, and returns what it printed.
@@ -246,13 +258,22 @@ async fn duckdb_and_python_read_what_the_node_answers_from_memory_and_files() {
         let asked = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-11&\
                      group_by=country_code&agg=events,users,sum,p95";
         let right = node.get(asked).await.body["data"].clone();
-        for table in ["rollups_1m", "rollups_1h", "rollups_1d"] {
-            let sql = format!(
+        let tables = ["rollups_1m", "rollups_1h", "rollups_1d"];
+        let [minutes, hours, days] = tables.map(|table| {
+            format!(
                 "SELECT country_code, sum(events)::BIGINT, tm_distinct(users, users_hll), \
                  sum(value_sum), tm_quantile(bins, bin_counts, 0.95) FROM tm.default.{table} \
                  WHERE metric = 'page_view' AND time < '2026-01-11' GROUP BY 1 ORDER BY 1"
-            );
-            let read = ask(&program, &node, &sql).await;
+            )
+        });
+        let sampled = "SELECT sum(coalesce(count, events)), tm_quantile(bins, bin_counts, 0.5), \
+                       tm_quantile(bins, bin_counts, 0.95) FROM tm.default.rollups_1h WHERE \
+                       metric = 'sampled'";
+        let events = "SELECT count(*), count(DISTINCT event_id), min(properties) FROM \
+                      tm.default.events WHERE event = 'page_view'";
+        let queries = [minutes.as_str(), hours.as_str(), days.as_str(), sampled, events];
+        let [minutes, hours, days, sampled, events] = ask_all(&program, &node, queries).await;
+        for (table, read) in tables.into_iter().zip([minutes, hours, days]) {
             let read = read.as_array().expect("rows");
             assert_eq!(read.len(), 3, "{read:?}");
             for row in right.as_array().expect("rows") {
@@ -277,18 +298,11 @@ async fn duckdb_and_python_read_what_the_node_answers_from_memory_and_files() {
             .await
             .body["data"][0]["values"]
             .clone();
-        let sql = "SELECT sum(coalesce(count, events)), tm_quantile(bins, bin_counts, 0.5), \
-                   tm_quantile(bins, bin_counts, 0.95) FROM tm.default.rollups_1h WHERE metric = \
-                   'sampled'";
-        let read = ask(&program, &node, sql).await;
         for (at, name) in ["count", "p50", "p95"].into_iter().enumerate() {
             let [got, right] =
-                [&read[0][at], &weighted[name]].map(|value| value.as_f64().expect("a number"));
+                [&sampled[0][at], &weighted[name]].map(|value| value.as_f64().expect("a number"));
             assert!((got - right).abs() <= 0.01 * right, "{name}: {got} and {right}");
         }
-        let events = "SELECT count(*), count(DISTINCT event_id), min(properties) FROM \
-                      tm.default.events WHERE event = 'page_view'";
-        let events = ask(&program, &node, events).await;
         assert_eq!(events, json!([[sent, sent, null]]));
         if sent == PAGE_VIEWS {
             // After a restart the node finds its existing tables.
