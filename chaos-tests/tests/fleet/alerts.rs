@@ -13,7 +13,7 @@ use tallymesh_chaos_tests::process::binary;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::test_cluster::PATIENCE;
+use super::test_cluster::{PATIENCE, SHARDS};
 
 const TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -128,7 +128,7 @@ fn message_id(mail: &str) -> Result<&str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_incident_is_one_also_when_its_messenger_dies_before_it_can_say_so() -> Result<()> {
     let receivers = Receivers::new().await?;
-    let mut options = FleetOptions::new(3, binary()?);
+    let mut options = FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) };
     options
         .settings
         .extend(["alerts.every=200ms".to_owned(), "alerts.private_targets=true".to_owned()]);

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use anyhow::{Context, Result, ensure};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
 use tallymesh_chaos_tests::fleet::node::http::{Body, Sent};
-use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
+use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
 use tallymesh_chaos_tests::process::binary;
 
 use crate::test_cluster::{PATIENCE, SHARDS};
@@ -38,6 +38,7 @@ pub async fn send(fleet: &Fleet, node: usize, ids: std::ops::Range<usize>) -> Re
             {
                 return ack["count"].as_u64().context("a count");
             }
+            tokio::time::sleep(LOOK_EVERY).await;
         }
     };
     tokio::time::timeout(PATIENCE, acked).await?

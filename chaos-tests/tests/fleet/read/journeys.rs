@@ -11,7 +11,7 @@ use tallymesh_chaos_tests::fleet::wall_clock::wall_ms;
 use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
 use tallymesh_chaos_tests::process::binary;
 
-use crate::test_cluster::PATIENCE;
+use crate::test_cluster::{PATIENCE, SHARDS};
 
 const PEOPLE: u64 = 90;
 const STEPS: &str = "page_view,signup_started,purchase";
@@ -25,7 +25,7 @@ impl TestCluster {
     /// Starts three nodes whose rows move to the shards of their people after a second. They keep
     /// no raw events, which could stand in for rows that are lost.
     async fn start(replication: &str) -> Result<Self> {
-        let mut options = FleetOptions::new(3, binary()?);
+        let mut options = FleetOptions { shards: SHARDS, ..FleetOptions::new(3, binary()?) };
         options.replication = replication.to_owned();
         options.settings.extend(["windows.lateness=1s", "retention.raw=0s"].map(str::to_owned));
         Ok(Self { fleet: Fleet::start(options).await?, now_ms: wall_ms() })

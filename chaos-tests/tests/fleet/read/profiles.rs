@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
 use tallymesh_chaos_tests::fleet::node::http::HttpOutcome;
-use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions};
+use tallymesh_chaos_tests::fleet::{Fleet, FleetOptions, LOOK_EVERY};
 use tallymesh_chaos_tests::process::binary;
 
 use crate::test_cluster::{PATIENCE, SHARDS};
@@ -24,6 +24,7 @@ async fn post(fleet: &Fleet, node: usize, path: &str, body: &Value) -> Result<Va
             {
                 return ack;
             }
+            tokio::time::sleep(LOOK_EVERY).await;
         }
     };
     tokio::time::timeout(PATIENCE, acked).await.with_context(|| format!("{path} at node {node}"))
