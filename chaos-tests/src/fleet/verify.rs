@@ -4,6 +4,7 @@ pub mod people;
 pub mod truth;
 
 use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -49,39 +50,51 @@ struct Question {
 /// Fails if a node does not answer. Differences are not errors; they are reported in the verdict.
 pub async fn verify(fleet: &Fleet, truth: &Truth) -> Result<Verdict> {
     let (questions, people) = (questions(truth), Expected::of(truth));
+    let of_nodes = (0..fleet.nodes.len()).map(|node| verify_node(fleet, node, &questions, &people));
     let mut verdict = Verdict::default();
-    for node in 0..fleet.nodes.len() {
-        let (mut lost, mut twice) = (0, 0);
-        for question in &questions {
-            let query: Vec<(&str, &str)> =
-                question.query.iter().map(|(name, value)| (*name, value.as_str())).collect();
-            let place = || format!("{}: {query:?}", fleet.nodes[node].name);
-            let answer = fleet.http.get_ok(&fleet.nodes[node], "/v1/query", &query).await?;
-            check_receipt(&answer, fleet.options.shards).with_context(place)?;
-            let compared =
-                compare(&answer, &question.labels, &question.want).with_context(place)?;
-            if question.is_finest {
-                (lost, twice) = (lost + compared.lost, twice + compared.twice);
-            }
-            verdict.questions += 1;
-            verdict.values += compared.values;
-            verdict.differences.extend(
-                compared
-                    .differences
-                    .iter()
-                    .take(SHOWN_MAX)
-                    .map(|difference| format!("{}: {difference}", place())),
-            );
-        }
-        verdict.questions += 2;
-        match people::check(fleet, node, &people).await {
-            Ok(values) => verdict.values += values,
-            Err(error) => {
-                verdict.differences.push(format!("{}: {error:#}", fleet.nodes[node].name))
-            }
-        }
+    for of_node in try_join_all(of_nodes).await? {
+        verdict.questions += of_node.questions;
+        verdict.values += of_node.values;
+        verdict.differences.extend(of_node.differences);
         // If nodes disagree, the worst one counts.
-        (verdict.lost, verdict.twice) = (verdict.lost.max(lost), verdict.twice.max(twice));
+        verdict.lost = verdict.lost.max(of_node.lost);
+        verdict.twice = verdict.twice.max(of_node.twice);
+    }
+    Ok(verdict)
+}
+
+async fn verify_node(
+    fleet: &Fleet,
+    node: usize,
+    questions: &[Question],
+    people: &Expected,
+) -> Result<Verdict> {
+    let mut verdict = Verdict::default();
+    for question in questions {
+        let query: Vec<(&str, &str)> =
+            question.query.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let place = || format!("{}: {query:?}", fleet.nodes[node].name);
+        let answer = fleet.http.get_ok(&fleet.nodes[node], "/v1/query", &query).await?;
+        check_receipt(&answer, fleet.options.shards).with_context(place)?;
+        let compared = compare(&answer, &question.labels, &question.want).with_context(place)?;
+        if question.is_finest {
+            verdict.lost += compared.lost;
+            verdict.twice += compared.twice;
+        }
+        verdict.questions += 1;
+        verdict.values += compared.values;
+        verdict.differences.extend(
+            compared
+                .differences
+                .iter()
+                .take(SHOWN_MAX)
+                .map(|difference| format!("{}: {difference}", place())),
+        );
+    }
+    verdict.questions += 2;
+    match people::check(fleet, node, people).await {
+        Ok(values) => verdict.values += values,
+        Err(error) => verdict.differences.push(format!("{}: {error:#}", fleet.nodes[node].name)),
     }
     Ok(verdict)
 }
