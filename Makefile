@@ -10,7 +10,7 @@ MINUTES ?= 5
 CLICKHOUSE ?= 25.8
 BIN_DIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help demo install quick sql test test-tools test-binaries fmt lint alert-rules unit api-fuzz kafka clickhouse-cluster build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim planted
+.PHONY: help demo install quick sql test test-tools test-binaries fmt lint alert-rules unit api-fuzz kafka clickhouse-cluster build dashboard dashboard-test dashboard-e2e deny fuzz fuzz-merge setup oracle flights-year chaos chaos-history chaos-figures clean-demo sim seeds planted
 
 help: ## What there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 16
@@ -50,7 +50,7 @@ test: setup fmt dashboard ## Format check, lints with warnings denied, every tes
 
 # Every command of `make test` names the same packages and features. Cargo compiles shared dependencies once for each set of features that it is asked for.
 ALL = --workspace --locked --features tallymesh-chaos-tests/planted-bugs,tallymesh-node/chaos
-test-binaries lint unit oracle planted flights-year: export RUSTC_WORKSPACE_WRAPPER = $(CURDIR)/ops/lint.sh
+test-binaries lint unit oracle seeds planted flights-year: export RUSTC_WORKSPACE_WRAPPER = $(CURDIR)/ops/lint.sh
 
 fmt:
 	cargo fmt --all --check
@@ -82,7 +82,10 @@ unit: export TALLYMESH_MOTO = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-m
 unit: export TALLYMESH_DUCKDB = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python
 unit: export TALLYMESH_SQL = $(CARGO_TARGET_DIR)/debug/tallymesh-sql
 # `make sim` runs thousands of seeds, and checks that they reach every kind of fault.
-unit: export TALLYMESH_SIM_SEEDS ?= 40
+unit: export TALLYMESH_SIM_SEEDS ?= 20
+# `make seeds` runs these in full.
+unit: export TALLYMESH_SIM_TWICE ?= 3
+unit: export FOUNDING_SEEDS ?= 400
 # nextest runs the tests of all crates side by side, which is quicker; two to a core, because many wait for time-outs and elections. Without it Cargo runs them.
 NEXTEST = cargo nextest run --config-file ops/nextest.toml --test-threads $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 RUN_TESTS = $(if $(shell command -v cargo-nextest),$(NEXTEST),cargo test)
@@ -123,7 +126,7 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- all_faults:: external:: membership:: --ignored --nocapture $(SKIP)
-	$(MAKE) --no-print-directory planted
+	$(MAKE) --no-print-directory seeds planted
 
 # An upgrade has no full disks, because older builds stay stopped after one.
 chaos-history: build ## History in SeaweedFS, with full disks, as root; OLD upgrades from that build instead: make chaos-history MINUTES=10 OLD=./tallymesh-old
@@ -141,6 +144,11 @@ sim: ## Seeds of the simulated fleet on all cores: make sim SEEDS=5000 FROM=0 (S
 	TALLYMESH_SIM_SEEDS=$(or $(SEEDS),2000) TALLYMESH_SIM_FROM=$(or $(FROM),0) TALLYMESH_SIM_TRACE=$(or $(TRACE),0) \
 		CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_TEST_OPT_LEVEL=1 \
 		cargo test --locked --package tallymesh-chaos-tests --test sim nothing_is_lost -- --nocapture
+
+seeds: ## All seeds of the tests of which `make test` runs only the first ones
+	cargo test $(ALL) --test sim
+	cargo test $(ALL) --lib one_cluster_forms_despite
+	$(MAKE) --no-print-directory oracle WORLDS=20
 
 planted: ## The simulation catches every bug that is planted on purpose: make planted (BUG=VoteNotPersisted for one)
 	$(if $(BUG),TALLYMESH_SIM_BUG=$(BUG)) cargo test $(ALL) --test sim planted -- --ignored --nocapture
