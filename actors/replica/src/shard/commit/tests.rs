@@ -1,8 +1,15 @@
+use std::sync::LazyLock;
+
 use proptest::prelude::*;
 
 use super::*;
 
 const SHARD: ShardId = ShardId(3);
+const RANDOM_BYTES_MAX: usize = 3_000_000;
+
+/// Only the length of a part matters, so all parts share these bytes.
+static ZEROES: LazyLock<Bytes> =
+    LazyLock::new(|| Bytes::from(vec![0u8; RANDOM_BYTES_MAX + MERGED_ENTRY_BYTES_MAX]));
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -11,7 +18,7 @@ fn ms(ms: u64) -> Duration {
 fn part(reply: u32, bytes: usize, deadline: u64) -> Input<u32> {
     Input::Append(Part {
         request: 0,
-        bytes: Bytes::from(vec![reply as u8; bytes]),
+        bytes: ZEROES.slice(..bytes),
         arrived: ms(0),
         deadline: ms(deadline),
         reply,
@@ -157,7 +164,7 @@ proptest! {
     /// of arrival.
     #[test]
     fn every_part_is_answered_exactly_once(
-        actions in prop::collection::vec((0u8..10, 1u64..100, 0usize..3_000_000), 1..200)
+        actions in prop::collection::vec((0u8..10, 1u64..100, 0..RANDOM_BYTES_MAX), 1..200)
     ) {
         let mut run = Run::new();
         let (mut now, mut replies) = (0u64, 0u32);
