@@ -147,7 +147,7 @@ impl CompiledDefinition {
 
     /// Names of the profile properties that it reads, with [`PREFIX`], possibly with
     /// duplicates.
-    fn of_profiles(&self) -> impl Iterator<Item = &str> {
+    pub fn of_profiles(&self) -> impl Iterator<Item = &str> {
         let fields = self.dimensions.iter().chain(self.filters.iter().map(|(f, _)| f));
         fields.filter_map(
             |f| if let FieldRef::Profile(name) = f { Some(name.as_str()) } else { None },

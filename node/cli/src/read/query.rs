@@ -398,7 +398,9 @@ fn footer(receipt: &Receipt) -> String {
             "INCOMPLETE: events arrived before the metric was defined".to_owned()
         }
         (false, true) => {
-            "INCOMPLETE: the range begins before the retention, or events exceed a limit".to_owned()
+            "INCOMPLETE: the range begins before the retention, or events exceed a limit or lack \
+             profiles"
+                .to_owned()
         }
         (false, false) => {
             format!("INCOMPLETE: {} of {} shards answered", shards.answered, shards.asked)

@@ -1,6 +1,6 @@
 //! Runs a prepared query: asks all shards, merges their answers and lays out the rows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -96,7 +96,8 @@ impl Run {
         // This comes first, because a replay may end after the shards have answered.
         let uncounted = self.uncounted(prepared);
         let mut answer = self.answer_from_best_source(prepared).await?;
-        answer.receipt.complete &= uncounted.is_empty();
+        answer.receipt.complete &= uncounted.is_empty()
+            && !ranges_of(prepared).any(|(_, range)| self.lacks_profiles(range));
         answer.receipt.uncounted = uncounted;
         Ok(answer)
     }
@@ -121,6 +122,32 @@ impl Run {
             Some(Uncounted::new(metric, times.first()?.start, times.last()?.end, now_ms))
         };
         ranges_of(prepared).filter_map(of_range).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Whether a profile property is read from events that were stored without it, because they
+    /// arrived before any metric counted by it. The receipt does not name these metrics: the caller
+    /// may not be allowed to know them.
+    fn lacks_profiles(&self, range: &QueryRange) -> bool {
+        let MetricSelector::Events(read) = &range.shard_query.metric else { return false };
+        let (agreed, tenant) = (self.service.agreed(), &self.caller.tenant);
+        let filtered = read.filters.iter().map(|filter| &filter.dimension);
+        let fields = read.fields.iter().chain(filtered).chain(&read.users_of).chain([&read.value]);
+        let fields: BTreeSet<&str> = fields.map(String::as_str).collect();
+        let is_read = |event: &str| read.names.as_ref().is_none_or(|names| names.contains(event));
+        let asked = range.reads().from_ms..range.reads().to_ms;
+        // For each event name and property, the times that all of their metrics have missed.
+        let mut lacking = BTreeMap::<_, Vec<Range<i64>>>::new();
+        for metric in agreed.definitions_of(tenant).iter() {
+            let missed = agreed.state().uncounted.of(tenant, &metric.definition.name);
+            for field in metric.of_profiles().filter(|field| fields.contains(*field)) {
+                for event in metric.definition.event.iter().filter(|event| is_read(event)) {
+                    let times =
+                        lacking.entry((event, field)).or_insert_with(|| vec![asked.clone()]);
+                    *times = missed.map(|missed| common(&missed.times, times)).unwrap_or_default();
+                }
+            }
+        }
+        lacking.values().any(|times| !times.is_empty())
     }
 
     /// The time that a query reads, and of which events or windows may have been lost.

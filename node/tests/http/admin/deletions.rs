@@ -457,6 +457,17 @@ async fn a_metric_of_profiles_answers_only_for_itself_and_says_what_it_lacks() {
         async |query| node.get(&format!("/v1/query?range=3h&{query}")).await.body["receipt"].take();
     assert_eq!(receipt("metric=view&group_by=page").await["sources"], json!(["raw"]));
     assert_eq!(receipt("metric=early_by_plan&exact=1").await["complete"], false);
+    // This one has missed the view, which was stored with its profile all the same.
+    let second = json!({"name": "second", "event": ["view"], "dimensions": ["user.plan"]});
+    assert!(node.post_json("/v1/definitions", &second).await.is_ok());
+    for (query, is_complete) in [
+        ("metric=early&filter=!user.plan:pro", false),
+        ("metric=*&filter=!user.plan:pro", false),
+        ("metric=early&group_by=page", true),
+        ("metric=view&filter=!user.plan:pro", true),
+    ] {
+        assert_eq!(receipt(query).await["complete"], is_complete, "{query}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
