@@ -49,7 +49,7 @@ use crate::config;
 use disk_budget::DiskBudget;
 use maintenance::Maintenance;
 pub use store::StoreListing;
-use store::{Access, Presence, Refusals, Store, StoreUsers, Sweeps};
+use store::{Access, PeerRuns, Presence, Refusals, Store, StoreUsers, Sweeps};
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);
@@ -67,6 +67,7 @@ pub struct History {
     open_events: Arc<OpenEvents>,
     store: Option<Store>,
     access: Access,
+    peer_runs: PeerRuns,
     presence: Presence,
     users: StoreUsers,
     sweeps: Sweeps,
@@ -123,6 +124,7 @@ impl History {
             move_locks: (0..shards).map(|_| AsyncMutex::default()).collect(),
             store,
             access: Access::default(),
+            peer_runs: PeerRuns::default(),
             presence: Presence::default(),
             users,
             sweeps: Sweeps::default(),
@@ -423,6 +425,7 @@ impl HistoryReader for History {
         let failures = [
             self.presence.failure(),
             self.access.failure(),
+            self.peer_runs.failure(),
             tiering.failure,
             self.refusals.failure(),
         ];

@@ -1,8 +1,8 @@
 //! The life of a history file in the store, a directory or a bucket that all nodes share.
 //!
 //! 1. `presence` verifies that it is the store that has the earlier files, and `users` that all
-//!    nodes see the same one, and that nobody else uses it. `vouching` excuses a member that was
-//!    rolled back while its peers were not. `fence` keeps out nodes that a recovery left behind.
+//!    nodes see the same one, and that nobody else uses it. `runs` tells whether this node's peers
+//!    are the processes that use it. `fence` keeps out nodes that a recovery left behind.
 //!    `access` runs these checks from the start, and reports a store that cannot be used.
 //! 2. `uploads` puts the file there, after which the replicas delete their copies. `refusals`
 //!    keeps a file that fails from holding up the others.
@@ -19,15 +19,16 @@ mod fence;
 mod presence;
 mod read_ahead;
 mod refusals;
+mod runs;
 mod sweeps;
 mod uploads;
 mod users;
-mod vouching;
 
 pub(super) use access::Access;
 pub use audit::StoreListing;
 pub use client::Store;
 pub(super) use presence::Presence;
 pub(super) use refusals::Refusals;
+pub(super) use runs::PeerRuns;
 pub(super) use sweeps::Sweeps;
 pub(super) use users::StoreUsers;

@@ -112,5 +112,9 @@ impl History {
             Ok(Verdict::StaleCopy) => self.users.give_notice(store, router).await,
             Ok(_) | Err(_) => {}
         }
+        if verdict == Ok(Verdict::Usable) {
+            // This keeps `/health` current. A store that cannot be read shows in the next check.
+            let _ = self.peer_runs.share_store(store, router, router.clock().wall_ms()).await;
+        }
     }
 }

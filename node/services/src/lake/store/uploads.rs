@@ -30,6 +30,9 @@ impl History {
                  nodes"
             ));
         }
+        if !self.peer_runs.share_store(store, router, now_ms).await? {
+            return Ok(false);
+        }
         let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
         let postponed = self.upload_retries.postponed.names(now_ms);
         let may_change_class = self.upload_retries.may_change_class(now_ms);

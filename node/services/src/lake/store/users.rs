@@ -27,7 +27,7 @@ use tallymesh_storage::disk::{Disk, replace_file, unless_missing};
 use tokio::sync::OnceCell;
 
 use super::client::Store;
-use super::vouching;
+use super::runs;
 
 /// How often a node renews its signature.
 pub(super) const SIGN_EVERY: Duration = Duration::from_secs(60);
@@ -105,8 +105,6 @@ struct Seen {
     notice: Option<Vec<u8>>,
     /// Other nodes whose signatures were found.
     others: BTreeSet<u64>,
-    /// Whether the store says that this process has signed.
-    is_announced: bool,
 }
 
 impl Seen {
@@ -181,8 +179,8 @@ impl StoreUsers {
         let Some(foreign) = foreign else { return Ok(None) };
         let name = format!("_accepted-{foreign:016x}");
         let is_starting = !self.has_signed.load(Ordering::Relaxed);
-        let is_accepted = store.has(&name).await?
-            || (is_starting && vouching::is_vouched_for(store, router).await?);
+        let is_accepted =
+            store.has(&name).await? || (is_starting && runs::is_vouched_for(store, router).await?);
         Ok((!is_accepted).then_some(name))
     }
 
@@ -239,12 +237,7 @@ impl StoreUsers {
         let now_ms = router.clock().monotonic().as_millis() as i64;
         self.seen.lock().record(found != own, notice, now_ms);
         self.has_signed.store(true, Ordering::Relaxed);
-        let is_announced = self.seen.lock().is_announced;
-        if !is_announced {
-            vouching::announce(store, router).await?;
-            self.seen.lock().is_announced = true;
-        }
-        Ok(())
+        runs::announce(store, router).await
     }
 
     /// Returns a signature to replace `found`, once both are safely on the disk.

@@ -245,6 +245,33 @@ async fn a_member_that_was_rolled_back_continues_if_its_peers_have_signed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_uploaded_while_a_peer_uses_another_copy_of_the_store() {
+    let store = empty();
+    let mut nodes = Node::pair(store.path()).await;
+    let (site, peer) = (Site { node: nodes.remove(0), store }, nodes.remove(0));
+    let sign = async || peer.history.check_and_sign(&peer.router, &mut Instant::now()).await;
+    let number = format!("{:016x}", peer.router.cluster().expect("is a member").me());
+    sign().await;
+    // This is what a copy has if it was made before the peer's last start.
+    site.write(&format!("_runs/{number}"), "an earlier process");
+
+    let Node { history, router, .. } = &site.node;
+    let file = file("default/rollups_1d/data/0-1.parquet");
+    site.node.apply(SHARD, Move::Merge { names: Vec::new(), file }).await;
+    let now_ms = site.node.now_ms();
+    let upload = async |at_ms| history.store_one_file(router, SHARD, at_ms).await;
+    assert_eq!(upload(now_ms).await, Ok(false));
+    assert_eq!(history.status().failure, None, "the peer may be about to sign");
+    assert_eq!(upload(now_ms + DAY_MS).await, Ok(false));
+    assert!(history.status().failure.is_some_and(|why| why.contains("another `lake.url`")));
+    sign().await;
+    site.check(history).await;
+    assert_eq!(history.status().failure, None);
+    until("the upload", async || upload(now_ms + DAY_MS).await.expect("no error")).await;
+    Node::stop_all(&[site.node, peer]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_cannot_save_its_signature_still_signs_and_sweeps() {
     let (site, dir) = (Site::new().await, empty());
     let obstacle = dir.path().join(format!("{SAVED}.tmp"));
