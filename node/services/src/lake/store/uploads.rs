@@ -5,7 +5,7 @@
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
@@ -33,7 +33,7 @@ impl History {
         if !self.peer_runs.share_store(store, router, now_ms).await? {
             return Ok(false);
         }
-        let classes = if store.is_bucket() { self.classes.clone() } else { Vec::new() };
+        let classes = store.is_bucket().then(|| self.classes.clone());
         let postponed = self.upload_retries.postponed.names(now_ms);
         let may_change_class = self.upload_retries.may_change_class(now_ms);
         // Events that were erased must not reach the store, where they would stay for a day, or for
@@ -55,7 +55,10 @@ impl History {
             let new = refusals.next(shard, &waiting, now_ms).map(|at| (local[at], None));
             let (kept, class) = new.or_else(|| {
                 let stored = files().filter(|kept| kept.is_stored());
-                let mut wanted = stored.map(|kept| (kept, class_of(&classes, &kept.file, now_ms)));
+                let mut wanted = stored.map(|kept| {
+                    let age_ms = now_ms.saturating_sub(kept.file.to_ms);
+                    (kept, class_of(classes.as_deref(), age_ms, kept.class()).map(str::to_owned))
+                });
                 wanted.find(|(kept, class)| class.as_deref() != kept.class())
             })?;
             Some((kept.clone(), class))
@@ -132,10 +135,27 @@ async fn next_move(router: &ShardRouter, shard: ShardId, kept: &KeptFile) -> Opt
     .await
 }
 
-/// The storage class for a file's age.
-fn class_of(classes: &[(i64, String)], file: &HistoryFile, now_ms: i64) -> Option<String> {
-    classes
-        .iter()
-        .find(|(age_ms, _)| now_ms.saturating_sub(file.to_ms) >= *age_ms)
-        .map(|(_, class)| class.clone())
+/// The storage class for a file's age. `classes` is `None` for a directory. If they name none, the
+/// file keeps its own: a node that lacks the setting must not pay to bring years of files back.
+fn class_of<'a>(
+    classes: Option<&'a [(i64, String)]>,
+    age_ms: i64,
+    own: Option<&'a str>,
+) -> Option<&'a str> {
+    let named = classes?.iter().find(|(from_ms, _)| age_ms >= *from_ms);
+    named.map(|(_, class)| class.as_str()).or(own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_keeps_its_storage_class_unless_another_is_named() {
+        let (classes, own) = ([(10, "STANDARD".to_owned())], Some("GLACIER_IR"));
+        assert_eq!(class_of(Some(&classes), 10, own), Some("STANDARD"));
+        assert_eq!(class_of(Some(&classes), 9, own), own);
+        assert_eq!(class_of(Some(&[]), 10, own), own);
+        assert_eq!(class_of(None, 10, own), None);
+    }
 }

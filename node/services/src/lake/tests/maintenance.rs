@@ -151,7 +151,7 @@ async fn changes_of_storage_class_pause_for_long_after_a_timeout() {
     let node = Node::alone(store.path()).await;
     node.store_events(0..2).await;
     let files: Vec<_> = node.look(SHARD, |state| state.kept_files().cloned().collect()).await;
-    // No class is configured, so this file is due to lose its own.
+    // A directory has no classes, so this file is due to lose its own.
     let (name, class) = (files[1].file.name.clone(), Some("STANDARD_IA".to_owned()));
     node.apply(SHARD, Move::Store { name, class }).await;
     let (history, router, now_ms) = (&node.history, &node.router, node.now_ms());
