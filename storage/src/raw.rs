@@ -391,7 +391,7 @@ impl RawStore {
 
     /// Like [`Self::kept_since_ms`], for the events that match a query, and by their own time as
     /// well as by their arrival.
-    fn whole_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
+    pub(crate) fn whole_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
         let gone_ms = self.gone_ms.max(self.own.since_ms(asked));
         let gone_ms = gone_ms.filter(|gone_ms| self.began_ms < Some(*gone_ms));
         let dated_ms = gone_ms.map(|gone_ms| self.ahead.dated_before_ms(gone_ms));

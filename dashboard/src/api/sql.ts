@@ -17,6 +17,7 @@ export const rowsSchema = z.object({
   receipt: z
     .object({
       uncounted: z.array(uncountedSchema).optional(),
+      expired: z.array(z.object({ table: z.string(), before: z.string() })).optional(),
       lost: z.object({ from: z.string(), to: z.string() }).optional(),
     })
     .optional(),

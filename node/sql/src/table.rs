@@ -10,5 +10,6 @@ mod deleted;
 mod derived_column;
 pub mod files;
 pub mod incomplete;
+mod period;
 mod read_ahead;
 pub mod store;

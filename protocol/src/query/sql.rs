@@ -8,7 +8,7 @@
 pub mod deleted;
 pub mod text;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -151,6 +151,9 @@ pub struct SqlStatement {
     /// The time before which only raw events were lost, UTC milliseconds.
     #[serde(default)]
     pub lost_events_before_ms: Option<i64>,
+    /// The metrics and events that have, or once had, a retention of their own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retention_exceptions: Vec<String>,
     /// Set for clients of the PostgreSQL protocol. `format` and `parameters` are then ignored.
     #[serde(default)]
     pub client: Option<PgClient>,
@@ -182,6 +185,39 @@ pub struct NoteIncomplete {
     pub number: u64,
     pub uncounted: Vec<UncountedTime>,
     pub lost: Vec<Range<i64>>,
+    /// The node checks these for expired rows.
+    pub periods: Vec<Period>,
+}
+
+/// What a statement reads of a table, if its conditions have a lower bound on time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Period {
+    pub table: String,
+    /// UTC milliseconds.
+    pub times: Range<i64>,
+    /// The names of metrics or events, if the conditions list them.
+    pub names: Option<BTreeSet<String>>,
+    /// Those of [`SqlStatement::retention_exceptions`] that the conditions do not exclude.
+    pub exceptions: Vec<String>,
+}
+
+/// In a receipt, a table that no longer has all rows of a [`Period`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expired {
+    pub table: String,
+    /// The time before which rows are missing, in RFC 3339 format.
+    pub before: String,
+}
+
+impl Expired {
+    /// A sentence for those who do not see the receipt.
+    pub fn warning(&self) -> String {
+        let Self { table, before } = self;
+        format!(
+            "`{table}` may lack rows before {before}, because they have expired or were deleted to \
+             free disk space"
+        )
+    }
 }
 
 /// The part of a plan that runs on a node with the data: a partial aggregate, with the filters and

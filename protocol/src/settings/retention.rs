@@ -180,6 +180,11 @@ impl OwnWhole {
         self.metrics.is_empty() && self.tenants.is_empty()
     }
 
+    /// The metrics that ever had an override.
+    pub fn metrics(&self) -> impl Iterator<Item = &String> {
+        self.metrics.keys()
+    }
+
     /// Records a change of the overrides at `now_ms`. `others` are the times from which data
     /// without an override has been complete so far; `settings` are the settings of any one shard.
     pub fn change(

@@ -288,8 +288,17 @@ impl ShardState {
 
     /// Pins everything that may have events that match the query.
     pub fn pin_raw(&self, asked: &ShardEventsQuery) -> PinnedRaw {
-        let now_ms = (!self.settings.keeps_raw()).then(|| self.log_time_ms.saturating_add(1));
-        self.raw.pin(asked, self.windows.raw_files(), now_ms)
+        self.raw.pin(asked, self.windows.raw_files(), self.unstored_before_ms())
+    }
+
+    /// Like [`PinnedRaw::kept_since_ms`], without pinning anything.
+    pub fn raw_whole_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
+        self.raw.whole_since_ms(asked).max(self.unstored_before_ms())
+    }
+
+    /// The present, if this shard stores no raw events.
+    fn unstored_before_ms(&self) -> Option<i64> {
+        (!self.settings.keeps_raw()).then(|| self.log_time_ms.saturating_add(1))
     }
 
     /// Returns the raw events from event number `number` onwards.

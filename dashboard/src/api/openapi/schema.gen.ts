@@ -6248,10 +6248,20 @@ export interface components {
             is_truncated: boolean;
             /** @description What the result covers. */
             receipt: {
-                /** @description Whether the result includes every write acknowledged before the request, and nothing is `uncounted` or `lost`. */
+                /** @description Whether the result includes every write acknowledged before the request, and nothing is `uncounted`, `lost` or `expired`. */
                 complete: boolean;
                 /** @description Tables for which the metric engine computed the result, so that no file had to be read. */
                 counted: string[];
+                /** @description Tables that no longer have all rows of the period that the statement's conditions on `time` ask for. Absent if there are none. */
+                expired?: {
+                    /**
+                     * Format: date-time
+                     * @description Rows before this time may be missing.
+                     */
+                    before: string;
+                    /** @description Name of the table. */
+                    table: string;
+                }[];
                 lost?: components["schemas"]["Lost"];
                 shards: components["schemas"]["ShardsAnswered"];
                 /** @description Tables that were read. */

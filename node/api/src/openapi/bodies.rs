@@ -497,7 +497,7 @@ fn sql_answer() -> Value {
                         "type": "boolean",
                         "description":
                             "Whether the result includes every write acknowledged before the \
-                             request, and nothing is `uncounted` or `lost`."
+                             request, and nothing is `uncounted`, `lost` or `expired`."
                     },
                     "shards": {"$ref": "#/components/schemas/ShardsAnswered"},
                     "watermark": {
@@ -517,6 +517,7 @@ fn sql_answer() -> Value {
                         "description": "Tables for which the metric engine computed the result, so \
                             that no file had to be read."
                     },
+                    "expired": sql_expired(),
                     "lost": component("Lost"),
                     "uncounted": {
                         "type": "array",
@@ -525,6 +526,26 @@ fn sql_answer() -> Value {
                             statement's filters exclude them. They are not cut to its range. \
                             Absent if there are none."
                     },
+                },
+            },
+        },
+    })
+}
+
+fn sql_expired() -> Value {
+    json!({
+        "type": "array",
+        "description": "Tables that no longer have all rows of the period that the statement's \
+            conditions on `time` ask for. Absent if there are none.",
+        "items": {
+            "type": "object",
+            "required": ["table", "before"],
+            "properties": {
+                "table": {"type": "string", "description": "Name of the table."},
+                "before": {
+                    "type": "string",
+                    "format": "date-time",
+                    "description": "Rows before this time may be missing."
                 },
             },
         },

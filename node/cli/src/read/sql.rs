@@ -143,6 +143,9 @@ fn print_warnings(rows: &Rows) {
     if let Some(lost) = &rows.receipt.lost {
         eprintln!("warning: {}", lost.warning());
     }
+    for expired in &rows.receipt.expired {
+        eprintln!("warning: {}", expired.warning());
+    }
 }
 
 #[cfg(test)]

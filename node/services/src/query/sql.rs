@@ -11,6 +11,7 @@
 //! only files of that query's tenant.
 
 mod count;
+mod expired;
 mod fragments;
 mod peers;
 mod process;
@@ -107,7 +108,7 @@ struct Lease {
     found: tokio::sync::Mutex<BTreeMap<String, Arc<TableSnapshot>>>,
     /// Receipts of the aggregates that the shards computed, by table.
     counted: Mutex<BTreeMap<String, CountReceipt>>,
-    /// The times that the statement reads, and that their metrics have not counted.
+    /// The times that the statement reads, and of which rows may be missing.
     incomplete: Mutex<NoteIncomplete>,
     /// The statement as it was sent to the process.
     asked: Mutex<Option<SqlStatement>>,
@@ -280,6 +281,7 @@ impl Sql {
             lost: self.lost(),
             lost_windows: agreed.lost_windows_of(tenant, now_ms),
             lost_events_before_ms: agreed.lost_events_before_ms(now_ms),
+            retention_exceptions: self.retention_exceptions().into_iter().collect(),
             client: question.client.clone(),
             fragment: None,
         };

@@ -91,6 +91,7 @@ impl Bench {
             uncounted: Vec::new(),
             lost: Vec::new(),
             lost_events_before_ms: None,
+            retention_exceptions: Vec::new(),
             lost_windows: Default::default(),
             client: Some(client),
             fragment: None,

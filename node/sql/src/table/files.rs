@@ -43,7 +43,7 @@ use crate::table::read_ahead::Position;
 use crate::table::store::{Store, URL};
 
 /// The columns that decide whether an event has expired.
-const EVENT: &str = "event";
+pub const EVENT: &str = "event";
 const RECEIVED: &str = "received";
 
 type Filter = Arc<dyn PhysicalExpr>;
@@ -74,14 +74,19 @@ pub fn compile(state: &dyn Session, filter: Expr, schema: &SchemaRef) -> Result<
     state.create_physical_expr(filter, &DFSchema::try_from(schema.clone())?)
 }
 
-/// Returns the event names to which a filter restricts the scan, if it does.
-fn names_in(filter: &Filter) -> Names {
+/// Returns the texts to which a filter restricts a column, if it does.
+pub fn values_in(filter: &Filter, column: &str) -> Names {
     let of_names =
-        |one: &LiteralGuarantee| one.column.name == EVENT && one.guarantee == Guarantee::In;
+        |one: &LiteralGuarantee| one.column.name == column && one.guarantee == Guarantee::In;
     let named = LiteralGuarantee::analyze(filter).into_iter().find(of_names)?;
     let name = |name: &ScalarValue| Some(name.try_as_str()??.to_owned());
     let names: BTreeSet<String> = named.literals.iter().map(name).collect::<Option<_>>()?;
     (!names.is_empty()).then(|| Arc::new(names))
+}
+
+/// Returns the event names to which a filter restricts the scan, if it does.
+fn names_in(filter: &Filter) -> Names {
+    values_in(filter, EVENT)
 }
 
 pub struct Files {

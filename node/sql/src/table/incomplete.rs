@@ -18,17 +18,20 @@ use tallymesh_protocol::sql::{NoteIncomplete, SqlStatement, UncountedTime};
 use crate::table::bounds::Bounds;
 use crate::table::columns::{DEFINED, EVENTS, METRIC};
 use crate::table::files::compile;
+use crate::table::period;
 
-/// The uncounted and lost times that the optimised plan of a statement may read, if there are any.
+/// The uncounted and lost times that the optimised plan of a statement may read, and the periods
+/// that it asks for, if there are any.
 pub fn read_by(
     plan: &LogicalPlan,
     asked: &SqlStatement,
     state: &dyn Session,
 ) -> Result<Option<NoteIncomplete>> {
     let lost_nothing = [None, Some(0)].into_iter().all(|of| lost_in(asked, of).is_empty());
-    if asked.uncounted.is_empty() && lost_nothing {
-        return Ok(None);
-    }
+    let lacks_nothing = asked.uncounted.is_empty() && lost_nothing;
+    let has_receipt =
+        asked.fragment.is_none() && asked.client.as_ref().is_none_or(|client| !client.is_described);
+    let mut periods = Vec::new();
     let (mut uncounted, mut lost) = (BTreeSet::new(), BTreeSet::new());
     let width_of = |name: &str| {
         let table = asked.tables.iter().find(|table| table.name == name)?;
@@ -38,9 +41,20 @@ pub fn read_by(
         if let LogicalPlan::TableScan(scan) = step
             && let Some(width_ms) = width_of(scan.table_name.table())
         {
+            let bounded = period::times(&scan.filters).filter(|_| has_receipt);
+            if lacks_nothing && bounded.is_none() {
+                return Ok(TreeNodeRecursion::Continue);
+            }
             let (schema, filters) = (scan.source.schema(), unnormalize_cols(scan.filters.clone()));
             let filters = filters.into_iter().filter_map(|one| compile(state, one, &schema).ok());
             let filter = conjunction_opt(filters);
+            if let Some(times) = bounded {
+                let (table, exceptions) = (scan.table_name.table(), &asked.retention_exceptions);
+                periods.push(period::of(table, times, &schema, filter.as_ref(), exceptions));
+            }
+            if lacks_nothing {
+                return Ok(TreeNodeRecursion::Continue);
+            }
             let has_windows = scan.table_name.table() != EVENTS;
             let times = lost_in(asked, has_windows.then_some(width_ms));
             let of_lost = windows_in(times.iter().cloned(), width_ms);
@@ -53,10 +67,12 @@ pub fn read_by(
         }
         Ok(TreeNodeRecursion::Continue)
     })?;
-    Ok((!uncounted.is_empty() || !lost.is_empty()).then(|| NoteIncomplete {
+    periods.dedup();
+    Ok((!uncounted.is_empty() || !lost.is_empty() || !periods.is_empty()).then(|| NoteIncomplete {
         number: asked.number,
         uncounted: uncounted.into_iter().cloned().collect(),
         lost: lost.into_iter().map(|(from_ms, to_ms)| from_ms..to_ms).collect(),
+        periods,
     }))
 }
 

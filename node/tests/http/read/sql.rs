@@ -2,6 +2,7 @@
 
 mod cache;
 mod deleted;
+mod expired;
 mod journeys;
 mod limits;
 mod losses;

@@ -29,6 +29,11 @@ export function Result({ rows, tz, isPanel = false }: ResultProps) {
     <div className={isPanel ? "flex h-full min-h-0 flex-col" : "flex flex-col gap-2"}>
       <Uncounted rows={rows} tz={tz} />
       <LostNote lost={rows.receipt?.lost} tz={tz} />
+      {rows.receipt?.expired?.map(({ table, before }) => (
+        <p key={table} role="note" className="mb-1 text-xs text-warn">
+          Some rows of {table} before {moment(Date.parse(before), tz)} are no longer kept.
+        </p>
+      ))}
       {rows.rows.length === 0 ? (
         <p className="py-10 text-center text-muted">No rows.</p>
       ) : picture && !isTable ? (

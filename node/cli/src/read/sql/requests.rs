@@ -4,6 +4,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tallymesh_protocol::query::answer::{Lost, Uncounted};
+use tallymesh_protocol::sql::Expired;
 
 use super::statement::Statement;
 use crate::client::{CliError, Client};
@@ -33,6 +34,8 @@ pub struct Receipt {
     #[serde(default)]
     pub uncounted: Vec<Uncounted>,
     pub lost: Option<Lost>,
+    #[serde(default)]
+    pub expired: Vec<Expired>,
 }
 
 /// The tables and functions that exist.

@@ -3,6 +3,7 @@
 //! the table `events` are also answered from windows, as long as all events that these windows
 //! counted are still stored.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use tallymesh_protocol::query::request::{
 use tallymesh_protocol::query::sql::{Count, short_name};
 use tallymesh_protocol::query::wire::{ShardResult, encode_answers};
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::held::TableOf;
 use tokio::time::Instant;
 
@@ -345,6 +347,33 @@ impl Sql {
             merged.map_err(|error| Problem::new(ErrorCode::Internal, error.to_string()))??;
         lease.counted.lock().insert(asked.table.clone(), answered);
         Ok(bytes)
+    }
+
+    /// Adds up the events that windows of a grain have counted for the metrics in a table. `names`
+    /// are as for [`Part::new`].
+    pub(super) async fn events_in_windows(
+        &self,
+        tenant: &Tenant,
+        table: TableOf,
+        names: Option<(Vec<String>, bool)>,
+        grain: Grain,
+        times: Range<i64>,
+        until: Instant,
+    ) -> Result<u64, Problem> {
+        let slice = Slice { from_ms: times.start, to_ms: times.end, grain, bucket: 0 };
+        let plan = ScanPlan { slices: vec![slice], buckets: 1 };
+        let defined = (table != TableOf::Events).then_some(MetricSelector::AllDefined);
+        let mut events = 0;
+        for metric in std::iter::once(MetricSelector::All).chain(defined) {
+            let part = Part::new(&plan, Wants::default(), tenant, metric, names.clone());
+            let left = until.saturating_duration_since(Instant::now());
+            let gathered = self.router.query(Arc::new(part.query), left, Partial::Fail).await;
+            for (_, answer) in gathered.answers {
+                let answer = answer?.with_cells_only();
+                events += answer.cells.iter().map(|cell| cell.values.count).sum::<u64>();
+            }
+        }
+        Ok(events)
     }
 
     /// Plans a count of events over the time ranges in `stretches`. Windows of any size will do,

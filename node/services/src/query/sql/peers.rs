@@ -25,6 +25,8 @@ const PEER_TIME_MAX: Duration = Duration::from_secs(10);
 pub enum PeerRequest {
     /// The response is the result of [`Sql::kept_times`], in JSON.
     KeptTimes { tenant: String, shard: u16 },
+    /// The response is the result of [`Sql::local_event_cutoffs`], in JSON.
+    EventCutoffs { tenant: String, names: Vec<String> },
     /// Starts a fragment over the files that were made available to the sender under the numbers in
     /// `loans`. The response is the number of the fragment, in JSON.
     StartFragment { tenant: String, loans: Vec<u64>, asked: Box<SqlStatement> },
@@ -65,6 +67,9 @@ impl Sql {
                 let until = Instant::now() + PEER_TIME_MAX;
                 let times = self.kept_times(&Tenant::new(&tenant), ShardId(shard), until).await;
                 times.map(json).map_err(|problem| problem.detail)
+            }
+            Ok(PeerRequest::EventCutoffs { tenant, names }) => {
+                Ok(json(self.local_event_cutoffs(&tenant, &names)))
             }
             Ok(PeerRequest::StartFragment { tenant, loans, asked }) => {
                 self.start_fragment(&Tenant::new(&tenant), &loans, *asked).await.map(json)

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::Serialize;
 use tallymesh_protocol::query::answer::{Lost, ShardsAnswered, Uncounted};
-use tallymesh_protocol::sql::UncountedTime;
+use tallymesh_protocol::sql::{Expired, UncountedTime};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, rfc3339};
 
@@ -15,7 +15,7 @@ use super::{Lease, Sql};
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Receipt {
     /// Whether all shards answered and included every write that was acknowledged before the query,
-    /// and nothing is `uncounted` or `lost`.
+    /// and nothing is `uncounted`, `lost` or `expired`.
     pub complete: bool,
     pub shards: ShardsAnswered,
     /// Event time up to which all events that arrived in time are included. `None` if no table was
@@ -31,17 +31,25 @@ pub struct Receipt {
     /// Likewise, the time of which recoveries may have lost events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<Lost>,
+    /// Tables that no longer have all rows of the period that the statement asks for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expired: Vec<Expired>,
 }
 
 impl Receipt {
     /// Sentences for those who do not see the receipt.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.uncounted.iter().map(Uncounted::warning).chain(self.lost.iter().map(Lost::warning))
+        self.uncounted
+            .iter()
+            .map(Uncounted::warning)
+            .chain(self.lost.iter().map(Lost::warning))
+            .chain(self.expired.iter().map(Expired::warning))
     }
 }
 
 impl Sql {
     pub(super) async fn receipt(&self, lease: &Lease) -> Receipt {
+        let expired = self.expired(lease).await;
         let (found, counted) = (lease.found.lock().await, lease.counted.lock());
         let read = found.values().map(|found| (found.shards, found.watermark_ms));
         let read =
@@ -57,13 +65,16 @@ impl Sql {
             Uncounted::new(&times[0].metric, times[0].from_ms, times[times.len() - 1].to_ms, now_ms)
         };
         Receipt {
-            complete: incomplete.uncounted.is_empty() && incomplete.lost.is_empty(),
+            complete: incomplete.uncounted.is_empty()
+                && incomplete.lost.is_empty()
+                && expired.is_empty(),
             shards: ShardsAnswered { asked: shards, answered: shards },
             watermark: watermark_ms.map(rfc3339),
             sources: sources.into_iter().cloned().collect(),
             counted: counted.keys().cloned().collect(),
             uncounted: by_metric.map(span).collect(),
             lost: Lost::spanning(incomplete.lost.iter().cloned()),
+            expired,
         }
     }
 
