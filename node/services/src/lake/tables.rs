@@ -38,7 +38,7 @@ use tokio::time::Instant;
 use super::{History, led};
 use crate::config::tables::TableName;
 use busy::Pulse;
-use shared::FileList;
+use shared::{FileList, PartStamp};
 use storage::TableStorage;
 use sweep::Sweeper;
 
@@ -86,6 +86,9 @@ pub struct Published {
     /// The member that combined the parts. Only builds that accept parts as changes write this.
     #[serde(default)]
     pub combiner: Option<u64>,
+    /// How recent the part of each shard is. Older builds do not write this.
+    #[serde(default)]
+    pub parts: Vec<PartStamp>,
 }
 
 /// State of a table, for operators.
@@ -558,11 +561,14 @@ impl Tables {
             }
             return published;
         }
-        let mut oldest_part_ms = now_ms;
+        let mut stamps: Vec<_> = parts.iter().map(|part| PartStamp::of(part, now_ms)).collect();
         for shard in elsewhere {
             let (part, at_ms) = self.submitted_part(work, name, shard, now_ms).await?;
-            oldest_part_ms = oldest_part_ms.min(at_ms);
+            stamps.push(PartStamp::of(&part, at_ms));
             parts.push(part);
+        }
+        if is_shared {
+            self.check_advances(name, &stamps).await?;
         }
         parts.sort_unstable_by_key(|part| part.shard);
         // Clients refuse files with columns that the table does not have.
@@ -572,6 +578,6 @@ impl Tables {
             );
             return Err(PublishError { why, is_late: true });
         }
-        Ok(self.publish(work, name, &parts, oldest_part_ms, now_ms).await?)
+        Ok(self.publish(work, name, &parts, stamps, now_ms).await?)
     }
 }

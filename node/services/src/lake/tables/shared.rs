@@ -40,6 +40,28 @@ struct SubmittedPart {
     part: ShardPart,
 }
 
+/// How recent a part is.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct PartStamp {
+    shard: u16,
+    applied_index: u64,
+    /// When it was gathered, UTC milliseconds.
+    pub(super) at_ms: i64,
+}
+
+impl PartStamp {
+    pub(super) fn of(part: &ShardPart, at_ms: i64) -> Self {
+        Self { shard: part.shard, applied_index: part.applied_index, at_ms }
+    }
+
+    /// Both have to be lower, because a recovery sets the index back, and a clock may go back, too.
+    fn is_before(&self, other: &Self) -> bool {
+        self.shard == other.shard
+            && self.applied_index < other.applied_index
+            && self.at_ms < other.at_ms
+    }
+}
+
 /// A part as changes to a list of files. Older builds take it for a missing part.
 #[derive(Serialize, Deserialize)]
 struct SubmittedChanges {
@@ -219,6 +241,23 @@ impl Tables {
         Ok((part, submitted.at_ms))
     }
 
+    /// Checks that no part is older than the one that clients have seen. After a change of leader,
+    /// the store may still have the part of an earlier one, with events that were deleted since.
+    pub(super) async fn check_advances(
+        &self,
+        name: &TableName,
+        stamps: &[PartStamp],
+    ) -> Result<(), PublishError> {
+        let seen = self.announced(name).await?.map(|table| table.parts).unwrap_or_default();
+        let outdated = stamps.iter().find(|stamp| seen.iter().any(|seen| stamp.is_before(seen)));
+        outdated.map_or(Ok(()), |stamp| Err(old(name, &format!("shard {}", stamp.shard))))
+    }
+
+    async fn announced(&self, name: &TableName) -> Result<Option<Published>, String> {
+        let read = self.place.read(&place_of(name, CURRENT)).await?;
+        Ok(read.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+
     /// Announces a published table to the catalogues of other nodes.
     pub(super) async fn announce(
         &self,
@@ -238,10 +277,8 @@ impl Tables {
         name: &TableName,
         now_ms: i64,
     ) -> Result<Published, PublishError> {
-        let read = self.place.read(&place_of(name, CURRENT)).await?;
-        let published: Option<Published> = read.and_then(|text| serde_json::from_slice(&text).ok());
         let late = || old(name, "the first shard");
-        let published = published.ok_or_else(late)?;
+        let published = self.announced(name).await?.ok_or_else(late)?;
         let is_recent = self.is_recent(ShardId(0), published.checked_ms, now_ms).await?;
         is_recent.then_some(published).ok_or_else(late)
     }

@@ -91,6 +91,31 @@ async fn a_table_is_only_as_recent_as_its_oldest_part() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_table_does_not_go_back_to_the_part_of_an_earlier_leader() {
+    const PART: &str = "_tables/default/events/part-1";
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    let (mut other, now_ms) = (Publisher::on(&nodes[1]), nodes[0].now_ms());
+    // Each update is by a new process, as after a change of leader.
+    let combine = async || Publisher::on(&nodes[0]).update(now_ms + 2).await;
+    other.update(now_ms).await;
+    let earlier = other.tables.place.read(PART).await.expect("reads").expect("a part");
+    nodes[0].send(0..16).await;
+    other.update(now_ms + 1).await;
+    assert_eq!(combine().await.rows, 16);
+
+    other.tables.place.write(PART, earlier.to_vec()).await.expect("writes");
+    assert!(combine().await.failure.is_some_and(|why| why.contains("shard 1")));
+
+    // After a recovery, the index is lower but the part is new.
+    let mut recovered: Value = serde_json::from_slice(&earlier).expect("JSON");
+    recovered["at_ms"] = json!(now_ms + 2);
+    other.tables.place.write(PART, recovered.to_string().into_bytes()).await.expect("writes");
+    assert_eq!(combine().await.failure, None);
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_large_part_reaches_the_other_node_as_changes() {
     let store = tempfile::tempdir().expect("a directory");
     let nodes = Node::pair(store.path()).await;

@@ -3,6 +3,7 @@
 use futures::future::try_join_all;
 use tallymesh_lake::iceberg::{Publication, ShardPart, Table};
 
+use super::shared::PartStamp;
 use super::{Published, PublisherState, Tables};
 use crate::config::tables::TableName;
 
@@ -18,7 +19,7 @@ impl Tables {
         work: &mut PublisherState,
         name: &TableName,
         parts: &[ShardPart],
-        oldest_part_ms: i64,
+        stamps: Vec<PartStamp>,
         now_ms: i64,
     ) -> Result<Published, String> {
         let (folder, own_columns) = (name.folder(), self.own_columns(name));
@@ -36,7 +37,8 @@ impl Tables {
                 location: last.location.clone(),
                 metadata: last.metadata.clone(),
                 checked_ms: now_ms,
-                oldest_part_ms: Some(oldest_part_ms),
+                oldest_part_ms: stamps.iter().map(|stamp| stamp.at_ms).min(),
+                parts: stamps,
                 combiner: self.router.cluster().map(|cluster| cluster.me()),
                 ..*last
             };
@@ -45,7 +47,7 @@ impl Tables {
             }
             return Ok(again);
         };
-        let published = self.write(name, next, oldest_part_ms, now_ms).await;
+        let published = self.write(name, next, stamps, now_ms).await;
         match &published {
             Ok((_, needs)) => {
                 let all = self.place.location("");
@@ -69,7 +71,7 @@ impl Tables {
         &self,
         name: &TableName,
         next: Publication,
-        oldest_part_ms: i64,
+        stamps: Vec<PartStamp>,
         now_ms: i64,
     ) -> Result<(Published, Vec<String>), String> {
         let folder = name.folder();
@@ -94,7 +96,8 @@ impl Tables {
             files: next.data_files,
             rows: next.rows,
             checked_ms: now_ms,
-            oldest_part_ms: Some(oldest_part_ms),
+            oldest_part_ms: stamps.iter().map(|stamp| stamp.at_ms).min(),
+            parts: stamps,
             combiner: self.router.cluster().map(|cluster| cluster.me()),
         };
         self.announce(name, &published).await?;
