@@ -30,6 +30,9 @@ const LOST: &str = "Queries that need this file fail. Check who may delete or ch
                     the store. Restore the file from a copy of the bucket or an older version of \
                     the object: files are never changed once they are written. If there is no \
                     copy, run `tallymesh lake repair`.";
+const STORE_UNUSED: &str = "This node does not use its store, and its /health says why. Check its \
+                            `lake.url` first: the file may be intact elsewhere. Only if it is \
+                            not, restore it from a copy, or run `tallymesh lake repair`.";
 const PUT_BACK: &str = "The file was put back from this node's cache, so nothing is lost. Check \
                         who may delete or change objects in the store, such as a lifecycle rule.";
 
@@ -156,12 +159,14 @@ impl History {
             self.suspects.remove(&file.name);
             return Ok(None);
         };
-        let (what, advice) = match self.put_back(store, router, file).await {
+        let put = self.put_back(store, router, file).await;
+        let lost = if self.presence.failure().is_some() { STORE_UNUSED } else { LOST };
+        let (what, advice) = match put {
             Some((_, Ok(()))) => (what, PUT_BACK),
             Some((_, Err(why))) => {
-                (format!("{what}; the cached copy cannot be put back: {why}"), LOST)
+                (format!("{what}; the cached copy cannot be put back: {why}"), lost)
             }
-            None => (what, LOST),
+            None => (what, lost),
         };
         Ok(Some(Difference {
             window: Some(rfc3339(file.from_ms)),

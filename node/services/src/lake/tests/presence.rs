@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::{Node, file, until};
 use crate::config::Config;
 use crate::config::units::Share;
-use crate::lake::History;
+use crate::lake::{History, StoreListing};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -99,6 +99,8 @@ async fn nothing_is_written_to_a_store_while_it_is_not_mounted() {
         assert!(failure.contains(&name(1)) && failure.contains("mount it"), "{failure}");
         assert!(!mounted.folder().exists());
     }
+    let audit = mounted.node.audit(SHARD, 0..i64::MAX, &mut StoreListing::default()).await;
+    assert!(format!("{audit:?}").contains("may be intact elsewhere"), "{audit:?}");
 
     mounted.mount();
     history.check_and_sign(router, &mut Instant::now()).await;
