@@ -256,12 +256,14 @@ impl DiskBudget {
         self.is_over.store(self.over(&shards, 0).is_some(), Ordering::Relaxed);
         self.move_later(&shards);
         let over = self.over_while(&shards, 0, unfreed_bytes);
-        if over.is_none_or(|over| over == Over::Node && self.has_store) {
+        // A node that was started without `lake.url` must not delete what is there either.
+        let has_store = self.has_store || shards.iter().any(has_stored_files);
+        if over.is_none_or(|over| over == Over::Node && has_store) {
             self.is_exhausted.store(false, Ordering::Relaxed);
         }
         let Some(over) = over.filter(|_| router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
-        if over == Over::Node && self.has_store {
+        if over == Over::Node && has_store {
             return self.move_sooner(&shards);
         }
         let with_stored = over == Over::Store;
@@ -469,6 +471,10 @@ fn unshared_bytes(dir: PathBuf) -> u64 {
         }
     }
     bytes
+}
+
+fn has_stored_files(shard: &ShardStatus) -> bool {
+    shard.history.stored.bytes + shard.history.raw_stored.bytes > 0
 }
 
 /// Bytes that a shard takes on this node: its raw events, and all of its history.

@@ -156,16 +156,17 @@ async fn no_history_is_deleted_for_the_size_of_the_disk_under_the_mount() {
     let router = &mounted.node.router;
     mounted.node.send(0..2).await;
     // A service checks its disk once a minute, so each check takes a new one.
-    let deletes = async || {
-        let history = mounted.reopen(&mounted.store());
+    let deletes = async |url: PathBuf| {
+        let history = mounted.reopen(&url);
         history.enforce_disk_budget(router, mounted.node.now_ms() + DAY_MS).await;
         let agreed = router.agreed();
         agreed.state().evicted_raw_ms.is_some() || agreed.state().evicted != WholeSince::default()
     };
     mounted.unmount();
-    assert!(!deletes().await);
+    assert!(!deletes(mounted.store()).await);
     mounted.mount();
-    until("a deletion", deletes).await;
+    assert!(!deletes(PathBuf::new()).await, "nor by a node that has lost its lake.url");
+    until("a deletion", async || deletes(mounted.store()).await).await;
     router.shutdown().await;
 }
 
