@@ -309,7 +309,7 @@ impl Tables {
         let asked_ms = self.router.clock().wall_ms();
         let mut tried = self.tried.subscribe();
         if let Some(published) = self.ask(name, asked_ms) {
-            return Ok(published);
+            return Ok(self.newest(name, published).await);
         }
         self.wake.notify_one();
         let unavailable = |why: String| {

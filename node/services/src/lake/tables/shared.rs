@@ -11,7 +11,9 @@
 //! A part with many files only says how it differs from a list of files in the table's `metadata`
 //! folder, which is written far less often.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_lake::digest;
@@ -27,6 +29,8 @@ const ASKED: &str = "asked";
 const CURRENT: &str = "current";
 /// How often a node reads the other nodes' requests.
 const EXCHANGE_EVERY_MS: i64 = 15_000;
+/// If the store takes longer to tell a table's newest version, a client gets the last known one.
+const NEWEST_TIME_MAX: Duration = Duration::from_secs(2);
 /// A part with at most this many files is written whole. A larger one gets a new list when more
 /// files than this have changed.
 pub(super) const PART_FILES_MAX: usize = 500;
@@ -251,6 +255,18 @@ impl Tables {
         let seen = self.announced(name).await?.map(|table| table.parts).unwrap_or_default();
         let outdated = stamps.iter().find(|stamp| seen.iter().any(|seen| stamp.is_before(seen)));
         outdated.map_or(Ok(()), |stamp| Err(old(name, &format!("shard {}", stamp.shard))))
+    }
+
+    /// The version in the store, if it is newer than `known`. Behind a load balancer, the client
+    /// may have got it from another node already, and must not go back in time.
+    pub(super) async fn newest(&self, name: &TableName, known: Arc<Published>) -> Arc<Published> {
+        if !self.is_shared() {
+            return known;
+        }
+        match tokio::time::timeout(NEWEST_TIME_MAX, self.announced(name)).await {
+            Ok(Ok(Some(stored))) if stored.checked_ms > known.checked_ms => Arc::new(stored),
+            _ => known,
+        }
     }
 
     async fn announced(&self, name: &TableName) -> Result<Option<Published>, String> {

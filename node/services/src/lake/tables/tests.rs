@@ -87,6 +87,8 @@ async fn a_table_is_only_as_recent_as_its_oldest_part() {
     assert_eq!(told(first.update(now_ms + 1).await), (Some(old_ms), None), "nothing has changed");
     assert_eq!(told(slow.update(now_ms + 2).await), (Some(old_ms), None), "on the other node");
     assert_eq!(told(first.update(now_ms + 3).await), (Some(now_ms + 2), None));
+    let loaded = slow.tables.load(&slow.name).await.expect("is published");
+    assert_eq!(loaded.checked_ms, now_ms + 3, "all nodes serve the same version");
     Node::stop_all(&nodes).await;
 }
 
