@@ -132,7 +132,8 @@ impl Run {
         let (agreed, tenant) = (self.service.agreed(), &self.caller.tenant);
         let filtered = read.filters.iter().map(|filter| &filter.dimension);
         let fields = read.fields.iter().chain(filtered).chain(&read.users_of).chain([&read.value]);
-        let fields: BTreeSet<&str> = fields.map(String::as_str).collect();
+        let fields: BTreeSet<&str> =
+            fields.map(|field| field.strip_prefix("properties.").unwrap_or(field)).collect();
         let is_read = |event: &str| read.names.as_ref().is_none_or(|names| names.contains(event));
         let asked = range.reads().from_ms..range.reads().to_ms;
         // For each event name and property, the times that all of their metrics have missed.
