@@ -152,6 +152,7 @@ impl RunningNode {
             router.shutdown().await;
             return Err(BootError::Unguarded(why));
         }
+        crate::clickhouse::fleet::announce(&router, &config.clickhouse);
         let history =
             History::open(&config, &data_dir, machine.disk.clone(), &router).map_err(|why| {
                 ConfigError::Invalid { key: "lake.url", problem: format!("cannot be used: {why}") }

@@ -20,6 +20,7 @@ use super::meta::settings::{Copies, SettingsChange};
 use super::meta::{MemberState, MetaCommand, MetaState};
 use super::placement::plan::{self, NodeAvailability, Step};
 use super::replicas::files::SnapshotProgress;
+use super::services::Exports;
 use crate::messages::Failover;
 
 /// How long to wait for a decision of the metadata group.
@@ -276,6 +277,22 @@ impl Cluster {
             .present()
             .filter(|(number, _)| !connected.contains(number))
             .map(|(_, member)| member.name.clone())
+            .collect()
+    }
+
+    /// What the members export to ClickHouse, by name. Those that have not said so are left out.
+    pub fn exports(&self) -> BTreeMap<String, Exports> {
+        let exports_of = |number: u64| {
+            if number == self.me() {
+                self.inner.services.exports()
+            } else {
+                self.inner.leaders.exports_of(number)
+            }
+        };
+        let state = self.state();
+        state
+            .present()
+            .filter_map(|(number, member)| Some((member.name.clone(), exports_of(number)?)))
             .collect()
     }
 

@@ -341,6 +341,7 @@ impl Cluster {
             definitions_version: state.definitions_version(),
             settings_version: state.settings_version,
             taken: self.inner.services.usage.mine(),
+            exports: self.inner.services.exports(),
         }
     }
 }

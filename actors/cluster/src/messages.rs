@@ -21,6 +21,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 
 use super::meta::MetaCommand;
+use super::services::Exports;
 use super::services::audits::AuditOrder;
 use super::services::usage::IngestCounts;
 
@@ -202,6 +203,9 @@ pub struct Heartbeat {
     /// Events that the sender has received since it started, for tenants with a rate limit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub taken: IngestCounts,
+    /// What the sender exports to ClickHouse. `None` while it starts, and from older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exports: Option<Exports>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tallymesh_replica::LocalShards;
 use tallymesh_replica::local::SHARDS;
 use tallymesh_storage::clock::Clock;
@@ -35,6 +36,13 @@ pub struct TableRequest {
     pub reply: oneshot::Sender<Result<Bytes, String>>,
 }
 
+/// What a node is configured to export to ClickHouse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exports {
+    pub rollups: bool,
+    pub events: bool,
+}
+
 /// The services of one node.
 pub struct NodeServices {
     pub supervisor: Supervisor,
@@ -46,6 +54,7 @@ pub struct NodeServices {
     tables: Mutex<Option<mpsc::Sender<TableRequest>>>,
     /// True while the disk is nearly full.
     read_only: AtomicBool,
+    exports: Mutex<Option<Exports>>,
 }
 
 impl NodeServices {
@@ -59,6 +68,7 @@ impl NodeServices {
             usage: Usage::default(),
             tables: Mutex::default(),
             read_only: AtomicBool::new(false),
+            exports: Mutex::default(),
         })
     }
 
@@ -70,6 +80,16 @@ impl NodeServices {
 
     pub fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Relaxed)
+    }
+
+    /// Sets what this node exports. Other nodes learn of it from heartbeats.
+    pub fn say_exports(&self, exports: Exports) {
+        *self.exports.lock() = Some(exports);
+    }
+
+    /// `None` while the node starts.
+    pub fn exports(&self) -> Option<Exports> {
+        *self.exports.lock()
     }
 
     /// Opens the mailbox for requests about tables. Once the receiver is dropped, such requests are

@@ -21,7 +21,7 @@ use tallymesh_storage::disk::Disk;
 use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_supervision::Context;
 
-use crate::clickhouse::Export;
+use crate::clickhouse::{Export, fleet};
 use crate::lake::tables::Tables;
 use crate::lake::{History, StoreListing};
 
@@ -49,7 +49,7 @@ pub struct Auditor {
     pub tables: Arc<Tables>,
     pub disk: Arc<dyn Disk>,
     pub data_dir: PathBuf,
-    /// Name of the node if it is not in a cluster.
+    /// Name of the node in its configuration.
     pub node: String,
     /// Interval of scheduled audits; zero disables them.
     pub every: Duration,
@@ -350,15 +350,21 @@ impl Auditor {
         order: AuditOrder,
         should_stop: &AtomicBool,
     ) -> Vec<(ShardId, CopyAudit)> {
-        let Some(export) = &self.clickhouse else { return Vec::new() };
+        let unknown = |why: String| CopyAudit {
+            layers: vec![LayerAudit::unknown(Layer::ClickHouse, why)],
+            ..CopyAudit::default()
+        };
+        let Some(export) = &self.clickhouse else {
+            if !fleet::has_exporter(&self.router) {
+                return Vec::new();
+            }
+            let why = format!("{} lacks clickhouse.url, and does not export its shards", self.node);
+            return led.into_iter().map(|shard| (shard, unknown(why.clone()))).collect();
+        };
         let lateness_ms = self.router.agreed().settings().lateness_ms;
         // Allows a minute for closed windows to be written.
         let closed_ms =
             Grain::Hour.floor(clock.wall_ms().saturating_sub_unsigned(lateness_ms) - MINUTE_MS);
-        let unknown = |why| CopyAudit {
-            layers: vec![LayerAudit::unknown(Layer::ClickHouse, why)],
-            ..CopyAudit::default()
-        };
         let audited =
             export.audit(led, order.from_ms..order.to_ms.min(closed_ms), should_stop).await;
         audited.into_iter().map(|(shard, rows)| (shard, rows.unwrap_or_else(unknown))).collect()

@@ -7,6 +7,7 @@ mod count;
 mod deletions;
 mod events;
 mod files;
+pub mod fleet;
 mod prepare;
 mod read;
 mod write;
@@ -34,6 +35,7 @@ use crate::config::{ClickHouse, ConfigError};
 use crate::lake::History;
 use crate::node::metrics::{Counter, Exposition, Kind};
 use deletions::Deletions;
+pub use deletions::erasures::queue_erasure;
 use events::{EventsStatus, RepairStatus};
 
 /// How often to check for work.

@@ -11,6 +11,7 @@ use tallymesh_protocol::hash::ShardId;
 use crate::messages::{GroupLeadership, Heartbeat};
 use crate::meta::MetaState;
 use crate::meta::group::META;
+use crate::services::Exports;
 
 /// A heartbeat older than this is no longer relied on.
 pub const HEARTBEAT_VALID_FOR: Duration = Duration::from_secs(2);
@@ -81,6 +82,11 @@ impl Leaders {
     /// Returns the time of this member's last heartbeat.
     pub fn last_heartbeat(&self, member: u64) -> Option<Duration> {
         self.0.read().heartbeats.get(&member).map(|(_, at)| *at)
+    }
+
+    /// What this member exports according to its last heartbeat, however old that is.
+    pub fn exports_of(&self, member: u64) -> Option<Exports> {
+        self.0.read().heartbeats.get(&member).and_then(|(heartbeat, _)| heartbeat.exports)
     }
 
     /// Whether this member has recently claimed to lead the group.

@@ -19,6 +19,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::caller::{Caller, Scope};
+use crate::clickhouse::fleet;
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{PageProblems, ReadyParameters, ReadyProblems};
 use crate::replay::{forgotten, unreadable_files};
@@ -202,6 +203,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(clock_is_off(app))
         .chain(app.router.local().log_time_warning(&*app.router.clock()))
         .chain(app.clickhouse.iter().flat_map(|export| export.warnings()))
+        .chain(fleet::warnings(&app.router))
         .chain(audit.map(|(told, _)| told))
         .chain(of_history(app))
         .chain(app.tables.warnings())

@@ -1,7 +1,7 @@
 //! Deletes from ClickHouse what was deleted here. That can take minutes, so it runs beside the
 //! inserts. [`DeletionLog`] knows which events are due, and [`erasures`] which people.
 
-mod erasures;
+pub(super) mod erasures;
 mod saved;
 
 use std::path::Path;

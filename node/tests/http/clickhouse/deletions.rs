@@ -2,6 +2,7 @@
 
 use tallymesh_clickhouse::test_server::WRITER;
 use tallymesh_node::boot::Machine;
+use tallymesh_node::clickhouse::queue_erasure;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
@@ -212,11 +213,11 @@ async fn while_an_erasure_hangs_deletions_are_saved_and_requests_are_limited() {
     delete_purchases(&node).await;
     until_saved(&node, true).await;
 
-    let export = node.node().app().clickhouse.as_ref().expect("it is configured");
+    let router = &node.node().app().router;
     // These take a little more than the 4 MiB that may wait.
     for request in 0..21 {
         let people = Vec::from_iter((0..10_000).map(|n| format!("{request}-{n}")));
-        export.queue_erasure(&Tenant::default(), request, &people).await.expect("there is room");
+        queue_erasure(router, &Tenant::default(), request, &people).await.expect("there is room");
     }
     let refused = node.post_json("/v1/events/forget", &json!({"users": ["u1"]})).await;
     assert_eq!((refused.status, pending_erasures(&node).await), (429, Some(22)), "{refused:?}");

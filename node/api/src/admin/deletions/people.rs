@@ -16,6 +16,7 @@ use utoipa_axum::routes;
 
 use super::{Deletion, all_can, bad, order_of, told};
 use crate::caller::Caller;
+use crate::clickhouse::{fleet, queue_erasure};
 use crate::openapi::TakeBackProblems;
 use crate::replay::forgotten;
 use crate::replay::order::{self, EventDeletion, ForgottenPerson};
@@ -97,8 +98,8 @@ async fn forget(
 async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Deletion, Problem> {
     // The shards come first, so that trouble with ClickHouse cannot keep anybody's events here.
     let deletion = forget_here(app, caller, users).await?;
-    if let Some(export) = &app.clickhouse {
-        export.queue_erasure(&caller.tenant, app.ids.next(), users).await?;
+    if app.clickhouse.is_some() || fleet::has_exporter(&app.router) {
+        queue_erasure(&app.router, &caller.tenant, app.ids.next(), users).await?;
     }
     Ok(deletion)
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tallymesh_actors::ShardRouter;
 use tallymesh_clickhouse::server::{Erasure, Failure, Replicas};
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::documents::{DOCUMENTS_MAX, DocumentChange};
@@ -24,81 +25,79 @@ const PENDING_BYTES_MAX: usize = 4 << 20;
 /// Every node warns of an erasure this old, because the one in charge may hang or be an older build.
 const OVERDUE_MS: i64 = HOUR_MS;
 
+/// Records that ClickHouse must delete all events that these people have sent so far. `number`
+/// is unique to the request. It replaces waiting requests for the same people.
+///
+/// # Errors
+/// Too many erasures are waiting, or the metadata group has no majority.
+pub async fn queue_erasure(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    number: u128,
+    ids: &[String],
+) -> Result<(), Problem> {
+    let refused = |code, why: &str| {
+        let detail = format!(
+            "the events are being deleted here, but older ones stay in ClickHouse until you \
+             repeat this request: {why}"
+        );
+        Problem::new(code, detail)
+    };
+    let documents = router.agreed().state().documents.clone();
+    let bytes: usize = documents.everywhere(KIND).map(|(.., of)| of.newest.body.len()).sum();
+    if bytes >= PENDING_BYTES_MAX || documents.of(tenant.as_str(), KIND).count() >= DOCUMENTS_MAX {
+        let why = "too many requests wait for it; see `tallymesh health`";
+        return Err(refused(ErrorCode::Overloaded, why));
+    }
+    let now_ms = router.clock().wall_ms();
+    let erasure = Erasure::new(ids, now_ms);
+    let prefix = format!("{:x}-", erasure.fingerprint());
+    let repeated = Vec::from_iter(documents.of(tenant.as_str(), KIND).filter(|(name, of)| {
+        name.starts_with(&prefix)
+            && serde_json::from_str(&of.newest.body).is_ok_and(|old| erasure.repeats(&old))
+    }));
+    // Repeating a request does not make it any less overdue.
+    let since_ms = repeated.iter().map(|(_, of)| of.newest.at_ms).fold(now_ms, i64::min);
+    let body = serde_json::to_string(&erasure)
+        .map_err(|error| refused(ErrorCode::Internal, &error.to_string()))?;
+    set_erasure(router, tenant, &format!("{prefix}{number:x}"), Some(body.into()), since_ms)
+        .await
+        .map_err(|why| refused(ErrorCode::ShardUnavailable, &why))?;
+    for (name, _) in repeated {
+        // One that stays only takes room.
+        if set_erasure(router, tenant, name, None, now_ms).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Adds or removes the document of an erasure, and waits until this node has applied that.
+async fn set_erasure(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    name: &str,
+    body: Option<Arc<str>>,
+    at_ms: i64,
+) -> Result<(), String> {
+    let is_added = body.is_some();
+    let change = DocumentChange {
+        tenant: tenant.clone(),
+        kind: KIND.to_owned(),
+        name: name.to_owned(),
+        from: if is_added { 0 } else { 1 },
+        body,
+        by: None,
+        at_ms,
+    };
+    router.decide(MetaCommand::Document(change)).await?;
+    router
+        .has_heard(|state| state.documents.get(tenant.as_str(), KIND, name).is_some() == is_added)
+        .await;
+    Ok(())
+}
+
 impl Export {
-    /// Records that ClickHouse must delete all events that these people have sent so far. `number`
-    /// is unique to the request. It replaces waiting requests for the same people.
-    ///
-    /// # Errors
-    /// Too many erasures are waiting, or the metadata group has no majority.
-    pub async fn queue_erasure(
-        &self,
-        tenant: &Tenant,
-        number: u128,
-        ids: &[String],
-    ) -> Result<(), Problem> {
-        let refused = |code, why: &str| {
-            let detail = format!(
-                "the events are being deleted here, but older ones stay in ClickHouse until you \
-                 repeat this request: {why}"
-            );
-            Problem::new(code, detail)
-        };
-        let documents = self.router.agreed().state().documents.clone();
-        let bytes: usize = documents.everywhere(KIND).map(|(.., of)| of.newest.body.len()).sum();
-        if bytes >= PENDING_BYTES_MAX || self.pending_erasures_of(tenant) >= DOCUMENTS_MAX {
-            let why = "too many requests wait for it; see `tallymesh health`";
-            return Err(refused(ErrorCode::Overloaded, why));
-        }
-        let now_ms = self.clock.wall_ms();
-        let erasure = Erasure::new(ids, now_ms);
-        let prefix = format!("{:x}-", erasure.fingerprint());
-        let repeated = Vec::from_iter(documents.of(tenant.as_str(), KIND).filter(|(name, of)| {
-            name.starts_with(&prefix)
-                && serde_json::from_str(&of.newest.body).is_ok_and(|old| erasure.repeats(&old))
-        }));
-        // Repeating a request does not make it any less overdue.
-        let since_ms = repeated.iter().map(|(_, of)| of.newest.at_ms).fold(now_ms, i64::min);
-        let body = serde_json::to_string(&erasure)
-            .map_err(|error| refused(ErrorCode::Internal, &error.to_string()))?;
-        self.set_erasure(tenant, &format!("{prefix}{number:x}"), Some(body.into()), since_ms)
-            .await
-            .map_err(|why| refused(ErrorCode::ShardUnavailable, &why))?;
-        for (name, _) in repeated {
-            // One that stays only takes room.
-            if self.set_erasure(tenant, name, None, now_ms).await.is_err() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds or removes the document of an erasure, and waits until this node has applied that.
-    async fn set_erasure(
-        &self,
-        tenant: &Tenant,
-        name: &str,
-        body: Option<Arc<str>>,
-        at_ms: i64,
-    ) -> Result<(), String> {
-        let is_added = body.is_some();
-        let change = DocumentChange {
-            tenant: tenant.clone(),
-            kind: KIND.to_owned(),
-            name: name.to_owned(),
-            from: if is_added { 0 } else { 1 },
-            body,
-            by: None,
-            at_ms,
-        };
-        self.router.decide(MetaCommand::Document(change)).await?;
-        self.router
-            .has_heard(|state| {
-                state.documents.get(tenant.as_str(), KIND, name).is_some() == is_added
-            })
-            .await;
-        Ok(())
-    }
-
     /// Number of erasures that wait, in the whole cluster.
     pub(in crate::clickhouse) fn pending_erasures(&self) -> usize {
         self.router.agreed().state().documents.everywhere(KIND).count()
@@ -146,7 +145,7 @@ impl Export {
                 continue;
             }
             for name in names {
-                self.set_erasure(tenant, name, None, self.clock.wall_ms())
+                set_erasure(&self.router, tenant, name, None, self.clock.wall_ms())
                     .await
                     .map_err(Failure::passing)?;
             }
