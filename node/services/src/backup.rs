@@ -313,11 +313,25 @@ impl Backups {
     ///
     /// # Errors
     /// The place cannot be read, or that backup is ahead of this cluster, and must stay the newest.
+    /// Or the newest backup is encrypted, and this node has no key.
     async fn foreign(&self, vault: &Vault<'_>, taken: &[Taken]) -> Result<Option<String>, String> {
         let Some(newest) = vault.backups().await?.pop() else { return Ok(None) };
-        let bytes = match vault.fetch(&newest).await {
+        let fetched = vault.fetch(&newest).await;
+        let own = self.record().last.filter(|last| last.id == newest);
+        let needs_key = match &fetched {
+            Ok(Some(bytes)) => seal::is_encrypted(bytes),
+            _ => own.as_ref().is_some_and(|own| own.is_encrypted),
+        };
+        if needs_key && vault.seal().is_none() {
+            return Err(format!(
+                "the backup {newest} there is encrypted, but node {} has no key: set \
+                 `backup.key_file` on it, or write unencrypted backups to another place",
+                self.node
+            ));
+        }
+        let bytes = match fetched {
             Ok(bytes) => bytes,
-            Err(_) if self.record().last.is_some_and(|last| last.id == newest) => return Ok(None),
+            Err(_) if own.is_some() => return Ok(None),
             Err(why) => return Err(format!("cannot check whether a clone made {newest}: {why}")),
         };
         // A backup that is damaged, or has another key, must not prevent new ones.
@@ -372,6 +386,7 @@ impl Backups {
             new_bytes,
             is_encrypted,
             missing_files: 0,
+            prune_warning: None,
         };
         if order.dry_run {
             let (bytes, new_bytes) =
@@ -432,13 +447,17 @@ impl Backups {
             }
             (keep, None) => match vault.prune(keep as usize, &manifest.id, &losses).await {
                 Ok(removed) => (removed, None),
-                Err(why) => (0, Some(format!("old backups could not be deleted: {why}"))),
+                Err(why) => {
+                    tracing::warn!(error = why, "cannot delete old backups");
+                    (0, Some(format!("old backups could not be deleted: {why}")))
+                }
             },
         };
         Ok((
             Made {
                 events: manifest.events(),
                 missing_files: manifest.missing().count() as u64,
+                prune_warning: warning.clone(),
                 ..made(manifest.id.clone(), manifest.bytes(), manifest.new_bytes)
             },
             removed,

@@ -343,6 +343,19 @@ async fn an_encrypted_backup_tells_nothing_without_its_key_and_is_restored_with_
             .events,
         3_000
     );
+
+    // A new key is accepted, but cannot read the older backup that has to stay.
+    std::fs::write(&key_file, "6e".repeat(32)).expect("writes");
+    back_up(&node, json!({"url": url, "keep": 2})).await;
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("old backups could not be deleted"), "{warnings}");
+
+    node.restart_with(|config| config.backup.key_file.clear()).await;
+    let refused = back_up(&node, json!({"url": url})).await;
+    assert!(refused["failure"]["why"].to_string().contains("has no key"), "{refused}");
+    assert!(!objects(Path::new(&url)).iter().any(says));
+    let elsewhere = back_up(&node, json!({"url": backups.path().join("plain")})).await;
+    assert_eq!(elsewhere["last"]["encrypted"], false, "{elsewhere}");
     node.stop().await;
 }
 

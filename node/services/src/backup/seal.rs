@@ -28,6 +28,11 @@ pub fn is_sealed(piece: &str) -> bool {
     piece.ends_with(ENDING)
 }
 
+/// Whether the content of an object is encrypted.
+pub fn is_encrypted(bytes: &[u8]) -> bool {
+    bytes.starts_with(MAGIC)
+}
+
 impl Seal {
     /// Reads the key from a file. `None` if the path is empty.
     ///
@@ -115,7 +120,7 @@ pub fn needs_key(name: &str) -> String {
 /// The object is encrypted, and the key is missing or wrong.
 pub fn decrypted(seal: Option<&Seal>, name: &str, bytes: Bytes) -> Result<Bytes, String> {
     match seal {
-        _ if !bytes.starts_with(MAGIC) => Ok(bytes),
+        _ if !is_encrypted(&bytes) => Ok(bytes),
         Some(seal) => seal.decrypt(name, &bytes),
         None => Err(needs_key(name)),
     }
