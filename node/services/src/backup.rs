@@ -41,6 +41,10 @@ use writer::{BackupWriter, Progress, Taken, take_all};
 
 /// How often to check the schedule.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How long after a node's start the cluster's first scheduled backup must have begun.
+const FIRST_WITHIN: Duration = Duration::from_secs(600);
+/// The likely remedy when a scheduled backup is not even attempted.
+const SCHEDULE_HINT: &str = "check that every node has the same `[backup]` settings";
 /// Pause after a failed scheduled backup.
 const RETRY_MS: i64 = 600_000;
 /// Maximum time for which a backup keeps journey rows from moving between shards, in milliseconds.
@@ -108,6 +112,8 @@ pub struct Backups {
     cluster: String,
     node: String,
     data_dir: PathBuf,
+    /// When this node started, on the monotonic clock.
+    started: Duration,
     jobs: Mutex<JobState>,
     wake: Notify,
     /// Why this node cannot use the configured place.
@@ -117,6 +123,7 @@ pub struct Backups {
 impl Backups {
     pub fn new(config: &config::Config, router: ShardRouter, history: Arc<History>) -> Self {
         Self {
+            started: router.clock().monotonic(),
             router,
             history,
             config: config.backup.clone(),
@@ -481,11 +488,15 @@ impl Backups {
         }
         let every_ms = self.config.every.as_ms() as i64;
         let last_ms = record.last.as_ref().map(|last| last.made_ms);
+        let uptime = self.router.clock().monotonic().saturating_sub(self.started);
+        if every_ms > 0 && last_ms.is_none() && record.running.is_none() && uptime > FIRST_WITHIN {
+            return Some(format!("backups are scheduled, but none has been made: {SCHEDULE_HINT}"));
+        }
         let is_late =
             every_ms > 0 && last_ms.is_some_and(|last_ms| now_ms - last_ms > 2 * every_ms);
         if is_late {
             return Some(format!(
-                "the last backup is from {}, but one is due every {}",
+                "the last backup is from {}, but one is due every {}: {SCHEDULE_HINT}",
                 rfc3339(last_ms.unwrap_or_default()),
                 self.config.every
             ));
