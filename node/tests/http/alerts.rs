@@ -470,3 +470,20 @@ async fn the_cause_is_found_from_before_the_alert_noticed_and_kept_for_all() {
     assert_eq!(kept, found);
     assert_eq!(node.get("/v1/incidents/nothing/cause").await.problem(), (404, "not_found"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mail_waits_while_the_sending_node_has_no_mail_server() {
+    let mut node = TestNode::start_with(|config| {
+        config.alerts.every = Period::ms(50);
+        config.alerts.mail_server.0 = "smtp://127.0.0.1:587".to_owned();
+        config.alerts.mail_from = "t@a.example".to_owned();
+    })
+    .await;
+    let channel = json!({"kind": "email", "to": "ops@a.example"});
+    assert!(node.put_json("/v1/channels/mail", &channel).await.is_ok());
+    node.restart_with(|config| config.alerts.mail_server.0.clear()).await;
+    send(&node, "error", 0..30, 5).await;
+    save(&node, "errors", json!({"query": {"metric": "error"}, "when": "> 1", "to": "mail"})).await;
+    let waits = until_told(&node, "waiting").await;
+    assert!(waits["answer"].to_string().contains("alerts.mail_server"), "{waits}");
+}

@@ -36,6 +36,12 @@ pub async fn deliver(
     may_be_private: bool,
     own_server: &Secret,
 ) -> Result<(), DeliveryError> {
+    if email.server.0.is_empty() || email.from.is_empty() {
+        // The node that saved the channel had these settings, and the next one to send may, too.
+        let why = "the sending node lacks `alerts.mail_server` or `alerts.mail_from`: set both on \
+                   every node, or give the channel its own `server` and `from`";
+        return Err(DeliveryError::Retryable { why: why.to_owned(), after: None });
+    }
     let server = Server::parse(&email.server.0).map_err(DeliveryError::Permanent)?;
     // The cluster's own mail server was chosen by the operators, so it may have a private address.
     let may_be_private = may_be_private || email.server == *own_server;
