@@ -131,6 +131,11 @@ pub fn minutes_from(retention: Retention, now_ms: i64) -> i64 {
     StoredFrom::new(retention, now_ms).minute_from
 }
 
+/// Time from which day windows, which are kept longest, are stored.
+pub fn days_from(retention: Retention, now_ms: i64) -> i64 {
+    StoredFrom::new(retention, now_ms).day_from
+}
+
 /// Returns the shortest range of complete stored windows that contains the given range. It is meant
 /// for callers that must not miss anything and do not need an exact count.
 pub fn kept_around(range: TimeRange, retention: Retention, now_ms: i64) -> TimeRange {

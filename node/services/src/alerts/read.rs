@@ -205,7 +205,7 @@ fn combine_figures(terms: &Terms, figures: &[MetricQuery], mut each: Vec<Groups>
 async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Result<Found, Problem> {
     let end_ms = |minute: usize| minutes.end_ms(minute);
     let before = run.service().agreed();
-    let Instants { series: found, warnings, reads, reads_lost } =
+    let Instants { series: found, warnings, reads, reads_lost, expired } =
         promql_at(run, expression, (0..minutes.count).map(end_ms).collect()).await?;
     let bad = |detail: String| Problem::new(ErrorCode::BadParameter, detail).field("promql");
     if found.len() > ALERT_GROUPS_MAX {
@@ -244,7 +244,7 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     let batch = minutes.batch(series, incomplete);
     let unknown =
         (!warnings.is_empty()).then(|| Problem::new(ErrorCode::UnknownMetric, warnings.join("; ")));
-    Ok(Found { batch, unknown, warning: None, expired: None })
+    Ok(Found { batch, unknown, warning: None, expired })
 }
 
 struct Reader<'a> {

@@ -276,3 +276,25 @@ async fn promql_only_waits_for_lost_windows_of_a_grain_that_it_reads() {
         until(&node, state, state).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promql_is_unknown_beyond_the_retention_unless_its_metric_is_younger() {
+    let node = node().await;
+    for day in 0..8 {
+        send(&node, "old", day * 1_440..day * 1_440 + 10, 1).await;
+    }
+    send(&node, "young", 0..10, 1).await;
+    node.set(json!({"retention.minute": "5d", "retention.hour": "5d", "retention.day": "5d"}))
+        .await;
+    for (name, range, state) in [
+        ("beyond", "old[60d]", "unknown"),
+        ("within", "old[2d]", "firing"),
+        ("young", "young[60d]", "firing"),
+    ] {
+        let expression = format!("sum by (country_code) (increase({range})) < 1000");
+        save(&node, name, json!({"query": {"promql": expression}})).await;
+        let alert = until(&node, name, state).await;
+        let says_expired = alert["troubles"].to_string().contains("have expired");
+        assert_eq!(says_expired, state == "unknown", "{alert}");
+    }
+}

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use tallymesh_promql::evaluate::{Series, Value, leaf_grids};
 use tallymesh_promql::expression::{Leaf, Plan, Root};
 use tallymesh_promql::grid::Grid;
-use tallymesh_promql::series::windows;
+use tallymesh_promql::series::{StoredRange, kept, windows};
 use tallymesh_protocol::alert::{Look, Part};
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::query::plan::days_from;
+use tallymesh_protocol::query::request::{Aggregate, TimeRange};
+use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::{Outcome, evaluated, planned};
-use crate::query::Run;
+use crate::query::{CellsQuery, Run};
 
 /// Labels, and the values at the requested times, where there are any.
 type LabeledValues = (BTreeMap<String, String>, Vec<Option<f64>>);
@@ -24,6 +27,8 @@ pub struct Instants {
     pub reads: Vec<(String, Look)>,
     /// Whether some of the windows that were needed are lost.
     pub reads_lost: bool,
+    /// Set if counts that the last value needs have expired.
+    pub expired: Option<Problem>,
 }
 
 /// Evaluates an expression at several times, each as `query` would.
@@ -34,6 +39,7 @@ pub struct Instants {
 pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Instants, Problem> {
     let (plan, grid) = (planned(text.to_owned()).await?, Grid { times_ms, step_ms: None });
     let reads = reads(&plan)?;
+    let last_ms = grid.times_ms.last().copied();
     let (outcome, notes) = evaluated(run, plan, grid).await?;
     let series = match outcome {
         Outcome::Value(Value::Vector(series)) => {
@@ -48,7 +54,52 @@ pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Inst
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("promql"));
         }
     };
-    Ok(Instants { series, warnings: notes.warnings, reads, reads_lost: notes.reads_lost })
+    let expired = match last_ms {
+        Some(last_ms) => expired_at(run, &reads, last_ms).await?,
+        None => None,
+    };
+    Ok(Instants { series, warnings: notes.warnings, reads, reads_lost: notes.reads_lost, expired })
+}
+
+/// Names a metric whose expired counts the value at `at_ms` depends on.
+async fn expired_at(
+    run: &Run,
+    reads: &[(String, Look)],
+    at_ms: i64,
+) -> Result<Option<Problem>, Problem> {
+    let now_ms = run.service().now_ms();
+    for (metric, look) in reads {
+        let metrics = std::iter::once((&run.caller().tenant, metric.as_str()));
+        let retention = run.service().agreed().retention_of_each(metrics);
+        let asked = TimeRange { from_ms: at_ms - look.from_ms, to_ms: at_ms - look.to_ms };
+        let (StoredRange::Whole(read) | StoredRange::Inside(read)) = kept(asked, retention, now_ms);
+        let cutoff_ms = days_from(retention, now_ms);
+        if read.from_ms >= cutoff_ms {
+            continue;
+        }
+        // Expired days leave no trace. Counts that reach back to the cutoff suggest older ones.
+        let oldest =
+            [TimeRange { from_ms: Grain::Day.floor(read.from_ms), to_ms: cutoff_ms + DAY_MS }];
+        let counts = CellsQuery {
+            metric: metric.clone(),
+            aggregate: Aggregate::Count,
+            group_by: Vec::new(),
+            filters: Vec::new(),
+        };
+        let is_old = match run.cells(counts, &oldest, now_ms).await {
+            Ok((_, gathered)) => !gathered.merged().cells.is_empty(),
+            Err(problem) if problem.code == ErrorCode::UnknownMetric => false,
+            Err(problem) => return Err(problem),
+        };
+        if is_old {
+            let detail = format!(
+                "the expression needs counts of `{metric}` that have expired: choose a shorter \
+                 range or offset, or keep them longer"
+            );
+            return Ok(Some(Problem::new(ErrorCode::GrainUnavailable, detail)));
+        }
+    }
+    Ok(None)
 }
 
 /// Finds the time ranges for the time 0, so that they are the same in every round.
