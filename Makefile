@@ -111,7 +111,7 @@ clickhouse-cluster: test-binaries ## Export to a real ClickHouse cluster whose s
 
 oracle: ## Random nodes against a plain count: make oracle WORLDS=1000 (SEED=7 WORLDS=1 repeats one)
 	TALLYMESH_ORACLE_WORLDS=$(or $(WORLDS),200) $(if $(SEED),TALLYMESH_ORACLE_SEED=$(SEED)) \
-		cargo test $(ALL) --test it answers_of_a_whole_node -- --nocapture
+		cargo test $(ALL) --tests --quiet -- answers_of_a_whole_node --nocapture
 
 chaos: build ## A fleet under faults for minutes, then the machine's own faults as root: make chaos MINUTES=30 SEED=7 NODES=3
 	@ops/setup.sh --chaos
@@ -145,13 +145,13 @@ sim: ## Seeds of the simulated fleet on all cores: make sim SEEDS=5000 FROM=0 (S
 		CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_TEST_OPT_LEVEL=1 \
 		cargo test --locked --package tallymesh-chaos-tests --test sim nothing_is_lost -- --nocapture
 
+# Tests are chosen by name: with `--test sim`, Cargo may compile the dependencies a second time.
 seeds: ## All seeds of the tests of which `make test` runs only the first ones
-	cargo test $(ALL) --test sim
-	cargo test $(ALL) --lib one_cluster_forms_despite
+	cargo test $(ALL) --tests --quiet -- twice_in_any_seed what_one_disk_forgot same_seed_is_the_same_run one_cluster_forms_despite
 	$(MAKE) --no-print-directory oracle WORLDS=20
 
 planted: ## The simulation catches every bug that is planted on purpose: make planted (BUG=VoteNotPersisted for one)
-	$(if $(BUG),TALLYMESH_SIM_BUG=$(BUG)) cargo test $(ALL) --test sim planted -- --ignored --nocapture
+	$(if $(BUG),TALLYMESH_SIM_BUG=$(BUG)) cargo test $(ALL) --tests --quiet -- planted:: --ignored --nocapture
 
 fuzz: ## One fuzz target for minutes of CPU time: make fuzz TARGET=events|queries|batches|segments|wire MINUTES=5
 	ops/fuzz/run.sh $(TARGET) $(MINUTES)
@@ -160,7 +160,7 @@ fuzz-merge: ## Keep the least of what a run found that covers as much: make fuzz
 	ops/fuzz/merge.sh $(TARGET)
 
 flights-year: test-binaries ## The flights of a year through kills, then out of files alone: make flights-year FILE=flights.ndjson.gz
-	TALLYMESH_FLIGHTS=$(abspath $(FILE)) cargo test $(ALL) --test fleet -- flights:: --nocapture
+	TALLYMESH_FLIGHTS=$(abspath $(FILE)) cargo test $(ALL) --tests --quiet -- flights:: --nocapture
 	@ops/setup.sh --s3
 	@ops/setup.sh --duckdb
 	@ops/setup.sh --clickhouse
