@@ -342,6 +342,7 @@ impl Cluster {
             settings_version: state.settings_version,
             taken: self.inner.services.usage.mine(),
             exports: self.inner.services.exports(),
+            store: self.store_report(),
         }
     }
 }

@@ -63,6 +63,7 @@ use meta::{MemberState, MetaState};
 use replicas::compare::Difference;
 use replicas::files::PeerFiles;
 use services::NodeServices;
+use services::store_access::{Checks, Operation};
 
 /// Timeout for a small request to another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -106,6 +107,7 @@ struct Inner {
     /// Leadership transfers under way, with their deadlines.
     transfers: RwLock<BTreeMap<ShardId, Duration>>,
     failovers: RwLock<Failovers>,
+    store_checks: RwLock<BTreeMap<Operation, Checks>>,
     /// Number of replicas opened so far.
     opened: AtomicU64,
     /// Shards whose replicas differ, among those with a replica on this node.

@@ -23,6 +23,7 @@ use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 use super::meta::MetaCommand;
 use super::services::Exports;
 use super::services::audits::AuditOrder;
+use super::services::store_access::StoreReport;
 use super::services::usage::IngestCounts;
 
 const VERSION: u8 = 1;
@@ -206,6 +207,9 @@ pub struct Heartbeat {
     /// What the sender exports to ClickHouse. `None` while it starts, and from older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exports: Option<Exports>,
+    /// The sender's access to the history store. `None` if it knows of none, and from older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<StoreReport>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -206,8 +206,20 @@ impl Cluster {
     /// fails, only its tasks move. Nodes decide this independently and may briefly disagree, so
     /// running a task twice must be harmless.
     pub fn is_on_duty(&self, work: &str) -> bool {
+        self.is_on_duty_before(work, &BTreeSet::new())
+    }
+
+    /// Like [`Self::is_on_duty`], for a task that needs the history store.
+    pub fn is_on_store_duty(&self, work: &str) -> bool {
+        self.is_on_duty_before(work, &self.cut_off_from_store())
+    }
+
+    /// The members in `last` get the task only if there is no other.
+    fn is_on_duty_before(&self, work: &str, last: &BTreeSet<u64>) -> bool {
         let state = self.state();
-        let rank = |member: &u64| key_hash(format!("{member}/{work}").as_bytes());
+        let rank = |member: &u64| {
+            (!last.contains(member), key_hash(format!("{member}/{work}").as_bytes()))
+        };
         let fit = self.alive().into_iter().filter(|member| state.is_active(*member));
         fit.max_by_key(rank) == Some(self.me())
     }

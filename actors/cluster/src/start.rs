@@ -299,6 +299,7 @@ pub async fn start(
         leading: Default::default(),
         transfers: Default::default(),
         failovers: Default::default(),
+        store_checks: Default::default(),
         opened: Default::default(),
         unequal: Default::default(),
         leaving: AtomicBool::new(false),

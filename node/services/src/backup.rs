@@ -294,7 +294,7 @@ impl Backups {
         let every_ms = self.config.every.as_ms() as i64;
         if every_ms == 0
             || self.config.url.is_empty()
-            || !self.router.is_on_duty(DUTY)
+            || self.router.cluster().is_some_and(|cluster| !cluster.is_on_store_duty(DUTY))
             || self.jobs.lock().running.is_some()
         {
             return false;

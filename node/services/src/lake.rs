@@ -49,7 +49,7 @@ use crate::config;
 use disk_budget::DiskBudget;
 use maintenance::Maintenance;
 pub use store::StoreListing;
-use store::{Access, PeerRuns, Presence, Refusals, Store, StoreUsers, Sweeps};
+use store::{Access, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub struct History {
     open_events: Arc<OpenEvents>,
     store: Option<Store>,
     access: Access,
-    peer_runs: PeerRuns,
+    peers: StorePeers,
     presence: Presence,
     users: StoreUsers,
     sweeps: Sweeps,
@@ -124,7 +124,7 @@ impl History {
             move_locks: (0..shards).map(|_| AsyncMutex::default()).collect(),
             store,
             access: Access::default(),
-            peer_runs: PeerRuns::default(),
+            peers: StorePeers::default(),
             presence: Presence::default(),
             users,
             sweeps: Sweeps::default(),
@@ -144,7 +144,7 @@ impl History {
         tokio::select! {
             () = self.run_tiering(&router, context) => {}
             () = self.keep_reviewing_suspects(&router) => {}
-            () = self.watch_store(&router), if self.store.is_some() => {}
+            () = self.watch_store(&router) => {}
             () = self.keep_sweeping_cache(&router), if self.store.is_some() => {}
         }
     }
@@ -258,7 +258,8 @@ impl History {
         // If the whole store is away, that is what has to be mended.
         let lost = self.suspects.warning().filter(|_| self.presence.failure().is_none());
         let of_files = lost.into_iter().chain(of_files);
-        duplicate.into_iter().chain(of_sweeps).chain(of_files).chain(of_disk).collect()
+        let of_peers = duplicate.into_iter().chain(self.peers.warning());
+        of_peers.chain(of_sweeps).chain(of_files).chain(of_disk).collect()
     }
 
     /// Reads a file from this node's disk or from the store.
@@ -425,7 +426,7 @@ impl HistoryReader for History {
         let failures = [
             self.presence.failure(),
             self.access.failure(),
-            self.peer_runs.failure(),
+            self.peers.failure(),
             tiering.failure,
             self.refusals.failure(),
         ];

@@ -12,6 +12,7 @@ use crate::messages::{GroupLeadership, Heartbeat};
 use crate::meta::MetaState;
 use crate::meta::group::META;
 use crate::services::Exports;
+use crate::services::store_access::StoreReport;
 
 /// A heartbeat older than this is no longer relied on.
 pub const HEARTBEAT_VALID_FOR: Duration = Duration::from_secs(2);
@@ -87,6 +88,13 @@ impl Leaders {
     /// What this member exports according to its last heartbeat, however old that is.
     pub fn exports_of(&self, member: u64) -> Option<Exports> {
         self.0.read().heartbeats.get(&member).and_then(|(heartbeat, _)| heartbeat.exports)
+    }
+
+    /// What this member's last heartbeat said about the store, and when it was requested.
+    pub fn store_report_of(&self, member: u64) -> Option<(StoreReport, Duration)> {
+        let known = self.0.read();
+        let (heartbeat, at) = known.heartbeats.get(&member)?;
+        Some((heartbeat.store.clone()?, *at))
     }
 
     /// Whether this member has recently claimed to lead the group.

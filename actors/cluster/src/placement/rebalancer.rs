@@ -24,7 +24,7 @@ use tallymesh_replica::raft::{Peer, RaftReplica};
 use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
 use tallymesh_supervision::Context;
 
-use self::steps::{GroupStep, next_step};
+use self::steps::{GroupStep, next_step, with_store_access};
 use super::plan::{self, NodeAvailability, Reason};
 use crate::bootstrap::{Membership, NodeDescriptor};
 use crate::meta::group::voters::has_quorum;
@@ -229,7 +229,8 @@ async fn step(
         }
         return;
     }
-    let change = match next_step(&group, placement, cluster.inner.me, ready) {
+    let placement = with_store_access(placement, cluster.inner.me, ready, &cluster.store_health());
+    let change = match next_step(&group, &placement, cluster.inner.me, ready) {
         GroupStep::Done | GroupStep::Wait => None,
         GroupStep::FinishJointConfig(voters) | GroupStep::ChangeVoters(voters) => {
             Some((ChangeMembers::ReplaceAllVoters(voters), false))

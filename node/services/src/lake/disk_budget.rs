@@ -257,11 +257,15 @@ impl DiskBudget {
         self.move_later(&shards);
         let over = self.over_while(&shards, 0, unfreed_bytes);
         // A node that was started without `lake.url` must not delete what is there either.
-        let has_store = self.has_store || shards.iter().any(has_stored_files);
+        let has_store = self.has_store
+            || shards.iter().any(has_stored_files)
+            || router.cluster().is_some_and(|cluster| !cluster.store_health().is_empty());
         if over.is_none_or(|over| over == Over::Node && has_store) {
             self.is_exhausted.store(false, Ordering::Relaxed);
         }
-        let Some(over) = over.filter(|_| router.knows_history()) else { return };
+        // A node that has just started has yet to hear whether its peers have a store.
+        let has_met = router.cluster().is_none_or(|cluster| cluster.has_cluster_time());
+        let Some(over) = over.filter(|_| has_met && router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
         if over == Over::Node && has_store {
             return self.move_sooner(&shards);

@@ -1,9 +1,9 @@
 //! The life of a history file in the store, a directory or a bucket that all nodes share.
 //!
-//! 1. `presence` verifies that it is the store that has the earlier files, and `users` that all
-//!    nodes see the same one, and that nobody else uses it. `runs` tells whether this node's peers
-//!    are the processes that use it. `fence` keeps out nodes that a recovery left behind.
-//!    `access` runs these checks from the start, and reports a store that cannot be used.
+//! 1. `presence` verifies that it is the store that has the earlier files, `peers` that all
+//!    nodes see the same one, and `users` that nobody else uses it. `fence` keeps out nodes that a
+//!    recovery left behind. `access` runs these checks from the start, and reports a store that
+//!    cannot be used, to `/health` and to the other nodes.
 //! 2. `uploads` puts the file there, after which the replicas delete their copies. `refusals`
 //!    keeps a file that fails from holding up the others.
 //! 3. `audit` checks that it is still there, and puts it back from the cache if not.
@@ -16,10 +16,10 @@ mod audit;
 #[cfg_attr(not(feature = "lake"), path = "store/without_client.rs")]
 mod client;
 mod fence;
+mod peers;
 mod presence;
 mod read_ahead;
 mod refusals;
-mod runs;
 mod sweeps;
 mod uploads;
 mod users;
@@ -27,8 +27,8 @@ mod users;
 pub(super) use access::Access;
 pub use audit::StoreListing;
 pub use client::Store;
+pub(super) use peers::StorePeers;
 pub(super) use presence::Presence;
 pub(super) use refusals::Refusals;
-pub(super) use runs::PeerRuns;
 pub(super) use sweeps::Sweeps;
 pub(super) use users::StoreUsers;

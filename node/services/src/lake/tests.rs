@@ -3,6 +3,7 @@
 
 mod audit;
 mod copies;
+mod cut_off;
 mod damage;
 mod erasure;
 mod fetching;
@@ -22,12 +23,14 @@ use futures::future::join_all;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::ClusterOptions;
 use tallymesh_lake::digest;
+use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
+use tallymesh_storage::disk::RealDisk;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::audit::CopyAudit;
 use tempfile::TempDir;
@@ -37,7 +40,7 @@ use tokio::time::Instant;
 use super::maintenance::Task;
 use super::{History, StoreListing, led};
 use crate::config::Config;
-use crate::config::units::ByteSize;
+use crate::config::units::{ByteSize, Share};
 use crate::node::machine::{Machine, node_options};
 
 /// Time limit for every wait. Generous enough for a busy machine.
@@ -75,6 +78,21 @@ impl Node {
         nodes
     }
 
+    /// Starts three nodes with replicas of one shard. The first is its preferred leader.
+    pub async fn trio(store: &Path) -> Vec<Self> {
+        let peers = [free_address(), free_address(), free_address()];
+        let options = |at: usize| ClusterOptions { replication: Some(3), ..member(at, &peers) };
+        let mut nodes = join_all((0..3).map(|at| Self::start(store, 1, Some(options(at))))).await;
+        let position = |node: &Self| {
+            let cluster = node.router.cluster().filter(|its| its.connected().len() == 3)?;
+            let placed = cluster.state().placement.first()?.replicas.clone();
+            placed.iter().position(|member| *member == cluster.me()).filter(|_| placed.len() == 3)
+        };
+        until("three replicas", async || nodes.iter().all(|node| position(node).is_some())).await;
+        nodes.sort_by_cached_key(position);
+        nodes
+    }
+
     async fn start(store: &Path, shards: u16, member: Option<ClusterOptions>) -> Self {
         Box::pin(Self::start_with(store, shards, member, |_| ())).await
     }
@@ -104,6 +122,23 @@ impl Node {
         prepare(&router);
         let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
         Self { router, history, dir }
+    }
+
+    /// The service as a new process has it, with no share of any disk.
+    pub fn reopen(&self, url: &Path) -> Arc<History> {
+        let mut config = Config::default();
+        (config.lake.url, config.lake.disk_max) = (url.display().to_string(), Share(0.0));
+        History::open(&config, self.dir.path(), Arc::new(RealDisk), &self.router).expect("opens")
+    }
+
+    /// Does what a node does once a minute.
+    pub async fn check_store(&self) {
+        self.history.check_and_sign(&self.router, &mut Instant::now()).await;
+    }
+
+    pub fn has_evicted(&self) -> bool {
+        let agreed = self.router.agreed();
+        agreed.state().evicted_raw_ms.is_some() || agreed.state().evicted != WholeSince::default()
     }
 
     pub async fn stop_all(nodes: &[Self]) {

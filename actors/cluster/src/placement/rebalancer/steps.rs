@@ -1,10 +1,11 @@
 //! Decides which change brings a Raft group closer to its placement.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tallymesh_replica::raft::Group;
 
 use crate::meta::Placement;
+use crate::services::store_access::StoreHealth;
 
 /// A learner at most this many entries behind its leader may become a voter.
 const LEARNER_LAG_MAX: u64 = 64;
@@ -24,6 +25,29 @@ pub enum GroupStep {
     ChangeVoters(BTreeSet<u64>),
     RemoveLearner(u64),
     Transfer(u64),
+}
+
+/// The placement with another preferred leader, if access to the history store calls for one. `me`
+/// leads the group.
+pub fn with_store_access(
+    placement: &Placement,
+    me: u64,
+    ready: &BTreeSet<u64>,
+    health: &BTreeMap<u64, StoreHealth>,
+) -> Placement {
+    let health_of = |member: &u64| health.get(member).copied().unwrap_or(StoreHealth::Working);
+    // An older build reports nothing, and would hand the leadership back at once.
+    let works = |member: &u64| health.get(member) == Some(&StoreHealth::Working);
+    let mut members = placement.replicas.iter().copied();
+    let first = if health_of(&me) == StoreHealth::CutOff {
+        members.find(|member| works(member) && ready.contains(member))
+    } else {
+        members.next().filter(|preferred| health_of(preferred) <= health_of(&me))
+    };
+    let mut placement = placement.clone();
+    // The order of the others matters if this node has to leave the group.
+    placement.replicas.sort_by_key(|member| (*member != first.unwrap_or(me), health_of(member)));
+    placement
 }
 
 /// The next step that brings the group, led by `me`, closer to its placement. `ready` are members
@@ -233,6 +257,38 @@ mod tests {
             GroupStep::Done,
             "it lags"
         );
+    }
+
+    /// Who leads once the leadership has come to rest, if `leader` does now.
+    fn settled(mut leader: u64, health: [Option<StoreHealth>; 3]) -> u64 {
+        let health: BTreeMap<_, _> =
+            (1..).zip(health).filter_map(|(of, it)| Some((of, it?))).collect();
+        let group = group(&[1, 2, 3], &[], &[(1, 1_000), (2, 1_000), (3, 1_000)]);
+        for _ in 0..3 {
+            let mut placement = placed(&[1, 2, 3]);
+            // A member without a report stands for an older build.
+            if health.contains_key(&leader) {
+                placement = with_store_access(&placement, leader, &group.voters, &health);
+            }
+            match next_step(&group, &placement, leader, &group.voters) {
+                GroupStep::Transfer(target) => leader = target,
+                _ => return leader,
+            }
+        }
+        panic!("the leadership goes round in circles: {health:?}");
+    }
+
+    #[test]
+    fn leadership_leaves_a_node_that_is_cut_off_from_the_store_and_always_comes_to_rest() {
+        use StoreHealth::{CutOff, Failing, Unchecked, Working};
+        assert_eq!(settled(1, [CutOff, Failing, Working].map(Some)), 3);
+        assert_eq!(settled(1, [Failing, Working, Working].map(Some)), 1, "it may be an outage");
+        assert_eq!(settled(2, [Failing, Working, Working].map(Some)), 2);
+        assert_eq!(settled(2, [Failing; 3].map(Some)), 1, "an outage does not stop balancing");
+        let all = [None, Some(Working), Some(Unchecked), Some(Failing), Some(CutOff)];
+        for (leader, case) in (1..=3).flat_map(|leader| (0..125).map(move |case| (leader, case))) {
+            settled(leader, [case % 5, case / 5 % 5, case / 25].map(|at| all[at]));
+        }
     }
 
     #[test]

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::services::store_access::Operation;
 use tokio::time::Instant;
 
 use super::client::Store;
 use super::fence;
-use super::presence::Verdict;
+use super::presence::{Verdict, sample};
 use super::users::SIGN_EVERY;
 use crate::lake::History;
 
@@ -76,6 +77,24 @@ fn record(last: &Mutex<Option<String>>, to: &str, failure: Option<String>) {
     }
 }
 
+/// Begins a check. The returned function tells the other nodes whether it succeeded.
+fn begin_check(router: &ShardRouter, operation: Operation) -> impl FnOnce(bool) + Send {
+    let begun = router.cluster().map(|cluster| (cluster, cluster.begin_store_check(operation)));
+    move |succeeded| {
+        if let Some((cluster, check)) = begun {
+            cluster.end_store_check(&check, succeeded);
+        }
+    }
+}
+
+/// A node without `lake.url` fails the check once its shards have files in a store.
+fn check_without_store(router: &ShardRouter) {
+    match router.cluster() {
+        Some(cluster) if sample(router).is_empty() => cluster.clear_store_checks(),
+        _ => begin_check(router, Operation::Read)(false),
+    }
+}
+
 impl History {
     /// Checks the store until the node stops, so that `/health` tells even if nothing is uploaded.
     pub(in crate::lake) async fn watch_store(&self, router: &ShardRouter) {
@@ -92,17 +111,21 @@ impl History {
         router: &ShardRouter,
         sign_at: &mut Instant,
     ) {
-        let Some(store) = &self.store else { return };
+        let Some(store) = &self.store else { return check_without_store(router) };
         let (access, now) = (&self.access, Instant::now());
+        let end_check = begin_check(router, Operation::Read);
         let verdict = self.check_store(store, router).await;
+        end_check(verdict == Ok(Verdict::Usable));
         record(&access.reading, "read", verdict.as_ref().err().cloned());
         if verdict == Ok(Verdict::Usable) {
             record(&access.fencing, "record a recovery", fence::raise(store, router).await.err());
         }
         match verdict {
             Ok(Verdict::Usable) if now >= *sign_at => {
+                let end_check = begin_check(router, Operation::Write);
                 let failure = self.users.sign(store, router).await.err();
                 let has_signed = failure.is_none();
+                end_check(has_signed);
                 *sign_at = now + if has_signed { SIGN_EVERY } else { SIGN_AGAIN };
                 record(&access.writing, "write", failure);
                 if has_signed {
@@ -114,7 +137,7 @@ impl History {
         }
         if verdict == Ok(Verdict::Usable) {
             // This keeps `/health` current. A store that cannot be read shows in the next check.
-            let _ = self.peer_runs.share_store(store, router, router.clock().wall_ms()).await;
+            let _ = self.peers.share_store(store, router, router.clock().wall_ms()).await;
         }
     }
 }

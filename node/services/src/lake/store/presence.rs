@@ -142,7 +142,7 @@ impl History {
             Some(store) if store.is_bucket() => true,
             // The directory may have files of shards that have moved to other nodes.
             Some(store) if is_me => {
-                self.users.absent(store, router).await?.is_none()
+                self.peers.missing(store, router).await?.is_empty()
                     || store.list_where(&|_, _, _| true, 1).await?.is_empty()
             }
             Some(store) => {
@@ -173,7 +173,7 @@ impl History {
 }
 
 /// Names of some files that the replicas on this node have in the store, old ones and new ones.
-fn sample(router: &ShardRouter) -> Vec<String> {
+pub(super) fn sample(router: &ShardRouter) -> Vec<String> {
     let of_shard = |state: &ShardState| -> Vec<String> {
         let stored: Vec<_> = state.kept_files().filter(|kept| kept.is_stored()).collect();
         spread(&stored).map(|kept| kept.file.name.clone()).collect()

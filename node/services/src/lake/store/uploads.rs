@@ -24,13 +24,7 @@ impl History {
         if !router.knows_history() || !router.local().has_room_for(0) {
             return Ok(false);
         }
-        if let Some(node) = self.users.absent(store, router).await? {
-            return Err(format!(
-                "{node} does not see the same store: `lake.url` has to be the same place for all \
-                 nodes"
-            ));
-        }
-        if !self.peer_runs.share_store(store, router, now_ms).await? {
+        if !self.peers.share_store(store, router, now_ms).await? {
             return Ok(false);
         }
         let classes = store.is_bucket().then(|| self.classes.clone());

@@ -1,16 +1,13 @@
-//! Verifies that all nodes use the same store, and that no other cluster uses it under their
-//! identities. For this, each node regularly writes a signature to the store.
+//! Verifies that no other cluster uses the store under this node's identity. For this, each node
+//! regularly writes a signature there.
 //!
-//! Both checks matter because shards rely on the store, and delete files there that none of them
-//! needs. If `lake.url` were a separate directory on each machine, only one copy of each file would
-//! exist. And a node started from a copy of another node's data directory would delete files that
-//! the original has added since.
+//! Shards delete the files in the store that none of them needs. So a node started from a copy of
+//! another node's data directory would delete files that the original has added since.
 //!
 //! Each signature is new, and is saved in the data directory first. So a directory that finds an
 //! unknown one is a stale copy, even if it was taken from a running node. It leaves that signature
 //! in place: then it stays stale across restarts, and the original does not become so.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +24,7 @@ use tallymesh_storage::disk::{Disk, replace_file, unless_missing};
 use tokio::sync::OnceCell;
 
 use super::client::Store;
-use super::runs;
+use super::peers;
 
 /// How often a node renews its signature.
 pub(super) const SIGN_EVERY: Duration = Duration::from_secs(60);
@@ -103,8 +100,6 @@ struct Seen {
     duplicate_ms: Option<i64>,
     /// What the notice of stale copies said when this process last signed.
     notice: Option<Vec<u8>>,
-    /// Other nodes whose signatures were found.
-    others: BTreeSet<u64>,
 }
 
 impl Seen {
@@ -179,8 +174,8 @@ impl StoreUsers {
         let Some(foreign) = foreign else { return Ok(None) };
         let name = format!("_accepted-{foreign:016x}");
         let is_starting = !self.has_signed.load(Ordering::Relaxed);
-        let is_accepted =
-            store.has(&name).await? || (is_starting && runs::is_vouched_for(store, router).await?);
+        let is_accepted = store.has(&name).await?
+            || (is_starting && peers::is_vouched_for(store, router).await?);
         Ok((!is_accepted).then_some(name))
     }
 
@@ -237,7 +232,7 @@ impl StoreUsers {
         let now_ms = router.clock().monotonic().as_millis() as i64;
         self.seen.lock().record(found != own, notice, now_ms);
         self.has_signed.store(true, Ordering::Relaxed);
-        runs::announce(store, router).await
+        peers::announce(store, router).await
     }
 
     /// Returns a signature to replace `found`, once both are safely on the disk.
@@ -263,34 +258,6 @@ impl StoreUsers {
     /// Whether another process uses the store as this node.
     pub fn have_duplicate(&self) -> bool {
         self.seen.lock().has_duplicate()
-    }
-
-    /// Returns the name of a node that has never written a signature, and so apparently does not
-    /// see this store.
-    ///
-    /// # Errors
-    /// The store cannot be read.
-    pub async fn absent(
-        &self,
-        store: &Store,
-        router: &ShardRouter,
-    ) -> Result<Option<String>, String> {
-        let Some(cluster) = router.cluster() else { return Ok(None) };
-        let unseen: Vec<(u64, String)> = {
-            let (agreed, seen) = (router.agreed(), self.seen.lock());
-            let others = agreed
-                .state()
-                .present()
-                .filter(|(member, _)| *member != cluster.me() && !seen.others.contains(member));
-            others.map(|(member, about)| (member, about.name.clone())).collect()
-        };
-        for (member, name) in unseen {
-            if store.signed_by(member).await?.is_none() {
-                return Ok(Some(name));
-            }
-            self.seen.lock().others.insert(member);
-        }
-        Ok(None)
     }
 }
 

@@ -4,8 +4,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures::future::join_all;
-use tallymesh_cluster::ClusterOptions;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
 use tallymesh_protocol::time::DAY_MS;
@@ -14,7 +12,7 @@ use tallymesh_storage::disk::RealDisk;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::{Node, file, free_address, member, until};
+use super::{Node, file, until};
 use crate::config::Config;
 use crate::lake::History;
 use crate::lake::tables::storage::TableStorage;
@@ -210,17 +208,8 @@ async fn an_older_build_that_keeps_signing_is_a_duplicate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_rolled_back_continues_if_its_peers_have_signed() {
     let (store, dir) = (empty(), empty());
-    let addresses = [free_address(), free_address(), free_address()];
-    let options = |at: usize| ClusterOptions { replication: Some(3), ..member(at, &addresses) };
-    let mut peers =
-        join_all((0..3).map(|at| Node::start(store.path(), 1, Some(options(at))))).await;
+    let mut peers = Node::trio(store.path()).await;
     let site = Site { node: peers.remove(0), store };
-    let cluster = site.node.router.cluster().expect("is a member");
-    let is_whole = || {
-        let replicas = cluster.state().placement.first().map(|placed| placed.replicas.len());
-        cluster.connected().len() == 3 && replicas == Some(3)
-    };
-    until("three replicas", async || is_whole()).await;
     let original = site.start(&dir).await;
     let copy = copy_of(&dir);
     site.check(&original).await;
@@ -228,7 +217,7 @@ async fn a_member_that_was_rolled_back_continues_if_its_peers_have_signed() {
     let rolled_back = site.start(&copy).await;
     for peer in &peers {
         assert!(is_stale(&rolled_back));
-        peer.history.check_and_sign(&peer.router, &mut Instant::now()).await;
+        peer.check_store().await;
         site.check(&rolled_back).await;
     }
     assert!(!is_stale(&rolled_back) && !has_duplicate(&rolled_back));
@@ -249,7 +238,7 @@ async fn nothing_is_uploaded_while_a_peer_uses_another_copy_of_the_store() {
     let store = empty();
     let mut nodes = Node::pair(store.path()).await;
     let (site, peer) = (Site { node: nodes.remove(0), store }, nodes.remove(0));
-    let sign = async || peer.history.check_and_sign(&peer.router, &mut Instant::now()).await;
+    let sign = async || peer.check_store().await;
     let number = format!("{:016x}", peer.router.cluster().expect("is a member").me());
     sign().await;
     // This is what a copy has if it was made before the peer's last start.

@@ -25,7 +25,7 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
     other.apply(shard, Move::Merge { names: Vec::new(), file: file(LOST) }).await;
     until("the file is in the store", async || {
         for node in &nodes {
-            node.history.check_and_sign(&node.router, &mut tokio::time::Instant::now()).await;
+            node.check_store().await;
         }
         let _ = other.history.store_one_file(&other.router, shard, other.now_ms()).await;
         folder.join(LOST).exists()

@@ -1,20 +1,15 @@
 //! Tests a store that is not mounted, was copied, or is lost.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
-use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_replica::local::HistoryReader;
-use tallymesh_storage::disk::RealDisk;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::{Node, file, until};
-use crate::config::Config;
-use crate::config::units::Share;
 use crate::lake::{History, StoreListing};
 
 const SHARD: ShardId = ShardId(0);
@@ -74,14 +69,6 @@ impl Mounted {
         path
     }
 
-    /// The service as a new process has it, with no share of any disk.
-    fn reopen(&self, url: &Path) -> Arc<History> {
-        let mut config = Config::default();
-        (config.lake.url, config.lake.disk_max) = (url.display().to_string(), Share(0.0));
-        let Node { router, dir, .. } = &self.node;
-        History::open(&config, dir.path(), Arc::new(RealDisk), router).expect("opens")
-    }
-
     async fn uploads(&self, history: &History) -> bool {
         history.store_one_file(&self.node.router, SHARD, self.node.now_ms()).await.expect("answers")
     }
@@ -92,7 +79,7 @@ async fn nothing_is_written_to_a_store_while_it_is_not_mounted() {
     let mounted = Mounted::start().await;
     let Node { history, router, .. } = &mounted.node;
     mounted.unmount();
-    for history in [history.clone(), mounted.reopen(&mounted.store())] {
+    for history in [history.clone(), mounted.node.reopen(&mounted.store())] {
         assert!(!mounted.uploads(&history).await);
         history.check_and_sign(router, &mut Instant::now()).await;
         let failure = history.status().failure.expect("is reported");
@@ -128,7 +115,7 @@ async fn a_copy_of_the_store_is_used_even_if_a_file_is_lost() {
     std::fs::remove_file(mounted.folder().join(name(1))).expect("removes");
     assert_eq!(mounted.node.history.sees_store(&mounted.node.router).await, Ok(true));
     mounted.unmount();
-    assert!(mounted.uploads(&mounted.reopen(&mounted.away())).await);
+    assert!(mounted.uploads(&mounted.node.reopen(&mounted.away())).await);
     mounted.node.router.shutdown().await;
 }
 
@@ -157,10 +144,9 @@ async fn no_history_is_deleted_for_the_size_of_the_disk_under_the_mount() {
     mounted.node.send(0..2).await;
     // A service checks its disk once a minute, so each check takes a new one.
     let deletes = async |url: PathBuf| {
-        let history = mounted.reopen(&url);
+        let history = mounted.node.reopen(&url);
         history.enforce_disk_budget(router, mounted.node.now_ms() + DAY_MS).await;
-        let agreed = router.agreed();
-        agreed.state().evicted_raw_ms.is_some() || agreed.state().evicted != WholeSince::default()
+        mounted.node.has_evicted()
     };
     mounted.unmount();
     assert!(!deletes(mounted.store()).await);
@@ -186,7 +172,7 @@ async fn a_node_may_leave_only_once_the_others_see_its_directory() {
         assert!(why.contains("the only copy"), "{why}");
     }
     for node in &nodes {
-        node.history.check_and_sign(&node.router, &mut Instant::now()).await;
+        node.check_store().await;
     }
     for asked in &nodes {
         until("it may leave", async || may_leave(asked).await.is_ok()).await;
