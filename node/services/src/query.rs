@@ -12,6 +12,7 @@
 mod cache;
 mod coverage;
 mod events;
+mod expired_days;
 mod gate;
 mod journeys;
 pub mod live;

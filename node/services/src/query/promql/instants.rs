@@ -10,9 +10,9 @@ use tallymesh_protocol::alert::{Look, Part};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::plan::days_from;
 use tallymesh_protocol::query::request::{Aggregate, TimeRange};
-use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::{Outcome, evaluated, planned};
+use crate::query::expired_days::telltale_days;
 use crate::query::{CellsQuery, Run};
 
 /// Labels, and the values at the requested times, where there are any.
@@ -73,20 +73,16 @@ async fn expired_at(
         let retention = run.service().agreed().retention_of_each(metrics);
         let asked = TimeRange { from_ms: at_ms - look.from_ms, to_ms: at_ms - look.to_ms };
         let (StoredRange::Whole(read) | StoredRange::Inside(read)) = kept(asked, retention, now_ms);
-        let cutoff_ms = days_from(retention, now_ms);
-        if read.from_ms >= cutoff_ms {
+        let Some(oldest) = telltale_days(read.from_ms, days_from(retention, now_ms)) else {
             continue;
-        }
-        // Expired days leave no trace. Counts that reach back to the cutoff suggest older ones.
-        let oldest =
-            [TimeRange { from_ms: Grain::Day.floor(read.from_ms), to_ms: cutoff_ms + DAY_MS }];
+        };
         let counts = CellsQuery {
             metric: metric.clone(),
             aggregate: Aggregate::Count,
             group_by: Vec::new(),
             filters: Vec::new(),
         };
-        let is_old = match run.cells(counts, &oldest, now_ms).await {
+        let is_old = match run.cells(counts, &[oldest], now_ms).await {
             Ok((_, gathered)) => !gathered.merged().cells.is_empty(),
             Err(problem) if problem.code == ErrorCode::UnknownMetric => false,
             Err(problem) => return Err(problem),

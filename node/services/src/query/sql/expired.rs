@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::peers::PeerRequest;
 use super::{Lease, Sql};
 use crate::config::tables::TableName;
+use crate::query::expired_days::telltale_days;
 
 /// Stands for all names that never had a retention of their own. No name is empty.
 const OTHERS: &str = "";
@@ -153,9 +154,8 @@ impl Group<'_> {
     /// `days_ms` is the cutoff of day windows, if the period begins before that, too.
     async fn lacks_rows(&self, cutoff_ms: i64, days_ms: Option<i64>) -> Result<bool, Problem> {
         let from_ms = Grain::Day.floor(self.period.times.start.max(0));
-        // Expired days leave no trace. Counts that reach back to their cutoff suggest older ones.
-        if let Some(days_ms) = days_ms
-            && self.events(Grain::Day, from_ms..Grain::Day.floor(days_ms) + DAY_MS).await? > 0
+        if let Some(oldest) = days_ms.and_then(|days_ms| telltale_days(from_ms, days_ms))
+            && self.events(Grain::Day, oldest.from_ms..oldest.to_ms).await? > 0
         {
             return Ok(true);
         }
