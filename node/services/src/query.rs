@@ -34,7 +34,7 @@ use tallymesh_cluster::services::queries::{Query, QueryInfo, QueryKind};
 use tallymesh_protocol::definition::DEFAULT_URL;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::Answer;
-use tallymesh_protocol::query::prepared::{NOT_STORED, PreparedQuery};
+use tallymesh_protocol::query::prepared::{NoEvents, PreparedQuery};
 use tallymesh_protocol::query::request::MetricQuery;
 use tallymesh_protocol::retention::Retention;
 use tallymesh_storage::clock::Clock;
@@ -280,17 +280,11 @@ impl QueryService {
             caller.tenant.as_str(),
             definitions,
             retention,
+            if may_read_events { NoEvents::NotStored } else { NoEvents::Restricted },
             now_ms,
             &is_being_replayed,
         );
-        prepared.map(Arc::new).map_err(|problem| {
-            let mut problem = caller.redact(self.at_this_node(problem));
-            if !may_read_events {
-                problem.detail =
-                    problem.detail.replace(NOT_STORED, "a restricted key may not read raw events");
-            }
-            problem
-        })
+        prepared.map(Arc::new).map_err(|problem| caller.redact(self.at_this_node(problem)))
     }
 
     /// Replaces the default address in suggested shell commands by that of this node.

@@ -25,7 +25,7 @@ use super::request::{
 use crate::retention::Retention;
 use combine::combine;
 pub use exact::PARTS;
-pub use resolve::{NOT_STORED, Resolved, metric_for};
+pub use resolve::{NoEvents, Resolved, metric_for};
 
 /// One time range of the query: the requested one, or the earlier one for comparison.
 #[derive(Clone, Debug, PartialEq)]
@@ -131,11 +131,19 @@ impl PreparedQuery {
         retention: Retention,
         now_ms: i64,
     ) -> Result<Self, Problem> {
-        Self::with_replays(query, tenant, definitions, retention, now_ms, &|_| false)
+        Self::with_replays(
+            query,
+            tenant,
+            definitions,
+            retention,
+            NoEvents::NotStored,
+            now_ms,
+            &|_| false,
+        )
     }
 
     /// Like [`Self::new`], for when the windows of some metrics are being recomputed. Queries for
-    /// these metrics read raw events.
+    /// these metrics read raw events. If `retention` has none, errors say `why`.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -144,6 +152,7 @@ impl PreparedQuery {
         tenant: &str,
         definitions: &DefinitionSet,
         retention: Retention,
+        why: NoEvents,
         now_ms: i64,
         is_being_replayed: &dyn Fn(&str) -> bool,
     ) -> Result<Self, Problem> {
@@ -151,9 +160,17 @@ impl PreparedQuery {
         let now_ms = query.as_of_ms.map_or(now_ms, |as_of_ms| as_of_ms.min(now_ms));
         if query.formula.is_some() {
             let part = |part: MetricQuery| {
-                Self::with_replays(part, tenant, definitions, retention, now_ms, is_being_replayed)
-                    .map(Arc::new)
-                    .map_err(in_formula)
+                Self::with_replays(
+                    part,
+                    tenant,
+                    definitions,
+                    retention,
+                    why,
+                    now_ms,
+                    is_being_replayed,
+                )
+                .map(Arc::new)
+                .map_err(in_formula)
             };
             let parts = query.parts().map(part).collect::<Result<Vec<_>, _>>()?;
             let first = parts.first().map(|first| Self::clone(first));
@@ -172,7 +189,7 @@ impl PreparedQuery {
             } else if retention.events {
                 Resolved::with_events(&query, definitions)?
             } else {
-                Resolved::of(&query, definitions)?
+                Resolved::without_events(&query, definitions, why)?
             };
         let query_range =
             |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant, !query.refuses_gaps);

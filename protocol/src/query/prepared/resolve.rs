@@ -8,8 +8,14 @@ use crate::filter::Filter;
 use crate::query::ad_hoc::{AdHocQuery, events_behind};
 use crate::query::request::{DimensionFilter, DimensionRef, MetricQuery, MetricSelector};
 
-/// The reason that errors give if a query needs raw events and is planned without them.
-pub const NOT_STORED: &str = "raw events are not stored (`retention.raw`)";
+/// Why a query is planned without raw events. Errors give this reason if it needs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoEvents {
+    #[error("raw events are not stored (`retention.raw`)")]
+    NotStored,
+    #[error("a restricted key may not read raw events")]
+    Restricted,
+}
 
 /// The parts of a query that depend on metric definitions.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,6 +36,15 @@ impl Resolved {
     /// 422 for a dimension that the metric does not have. The error suggests the most similar
     /// dimension or, failing that, a command to define a metric that has it.
     pub fn of(query: &MetricQuery, definitions: &DefinitionSet) -> Result<Self, Problem> {
+        Self::without_events(query, definitions, NoEvents::NotStored)
+    }
+
+    /// Like [`Self::of`], with the reason why raw events cannot be read.
+    pub(super) fn without_events(
+        query: &MetricQuery,
+        definitions: &DefinitionSet,
+        why: NoEvents,
+    ) -> Result<Self, Problem> {
         if query.counts_people() {
             return Err(people::not_there());
         }
@@ -37,8 +52,7 @@ impl Resolved {
             definitions.get(&query.metric).map_or(FieldRef::Value, |defined| defined.value.clone());
         let other_value = query.value.as_ref().filter(|field| FieldRef::parse(field) != own_value);
         if let Some(field) = other_value.or(query.users_of.as_ref()) {
-            let detail =
-                format!("`{}` does not count by `{field}`, and {NOT_STORED}", query.metric);
+            let detail = format!("`{}` does not count by `{field}`, and {why}", query.metric);
             return Err(Problem::new(ErrorCode::UnknownDimension, detail).field("agg"));
         }
         let selector = match query.metric.as_str() {
@@ -70,11 +84,11 @@ impl Resolved {
             resolved.filters.push(DimensionFilter { dimension, negated, values, like });
         }
         if query.exact {
-            let detail = format!("`exact=1` needs the user of each event, but {NOT_STORED}");
+            let detail = format!("`exact=1` needs the user of each event, but {why}");
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("exact"));
         }
         if query.as_of_ms.is_some() {
-            let detail = format!("`as_of` needs the arrival time of each event, but {NOT_STORED}");
+            let detail = format!("`as_of` needs the arrival time of each event, but {why}");
             return Err(Problem::new(ErrorCode::BadParameter, detail).field("as_of"));
         }
         Ok(resolved)
