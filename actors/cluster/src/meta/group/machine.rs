@@ -115,7 +115,7 @@ impl MetaMachine {
             let bytes = disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
             let file = read(&path, &bytes)?;
             durable.send_replace(file.position.last_log_id.map(|id| id.index));
-            current = Some(describe(&file.position, bytes));
+            current = Some(ShardSnapshot::describe(&file.position, bytes));
             (file.position, file.state)
         } else {
             (SnapshotPosition::default(), MetaState::default())
@@ -264,7 +264,7 @@ impl MetaMachine {
             replace_file(&*disk, &path, &written).map_err(|e| StorageError::io("write", &path, e))
         };
         self.blocking.run(write).await.map_err(StorageError::Invalid)??;
-        let snapshot = describe(&file.position, bytes);
+        let snapshot = ShardSnapshot::describe(&file.position, bytes);
         *self.current.lock() = Some(snapshot.clone());
         self.durable.send_replace(file.position.last_log_id.map(|id| id.index));
         Ok(snapshot)
@@ -304,18 +304,6 @@ fn read(path: &Path, bytes: &[u8]) -> Result<File, StorageError> {
         });
     }
     Ok(file)
-}
-
-fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot<ShardRaft> {
-    let snapshot_id = position
-        .last_log_id
-        .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
-    let meta = SnapshotMeta {
-        last_log_id: position.last_log_id,
-        last_membership: position.membership.clone(),
-        snapshot_id,
-    };
-    Snapshot { meta, snapshot: Box::new(ShardSnapshot { manifest }) }
 }
 
 impl RaftStateMachine<ShardRaft> for MetaMachine {
@@ -399,11 +387,9 @@ impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
             tokio::time::sleep(SAVE_RETRY_DELAY).await;
             // An error would end the group, whereas returning the previous snapshot changes
             // nothing.
-            return Ok(self
-                .current
-                .lock()
-                .clone()
-                .unwrap_or_else(|| describe(&SnapshotPosition::default(), Bytes::new())));
+            return Ok(self.current.lock().clone().unwrap_or_else(|| {
+                ShardSnapshot::describe(&SnapshotPosition::default(), Bytes::new())
+            }));
         }
         saved.map_err(|e| self.failed(&e))
     }

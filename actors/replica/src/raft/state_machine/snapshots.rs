@@ -26,6 +26,21 @@ pub struct ShardSnapshot {
     pub manifest: Bytes,
 }
 
+impl ShardSnapshot {
+    /// Describes to Raft the snapshot that ends at `position`.
+    pub fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot<ShardRaft> {
+        let snapshot_id = position
+            .last_log_id
+            .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
+        let meta = SnapshotMeta {
+            last_log_id: position.last_log_id,
+            last_membership: position.membership.clone(),
+            snapshot_id,
+        };
+        Snapshot { meta, snapshot: Box::new(Self { manifest }) }
+    }
+}
+
 /// Statistics of the newest durable snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotGauges {
@@ -113,7 +128,7 @@ impl Snapshots {
         if let Some(position) = saved {
             durable.send_replace(position.last_log_id.map(|id| id.index));
             let manifest = files.read_manifest()?.unwrap_or_default();
-            current = Some(describe(position, ShardSnapshot { manifest }));
+            current = Some(ShardSnapshot::describe(position, manifest));
         }
         Ok(Self {
             files,
@@ -140,7 +155,7 @@ impl Snapshots {
         manifest: Bytes,
         gauges: SnapshotGauges,
     ) -> Snapshot<ShardRaft> {
-        let snapshot = describe(position, ShardSnapshot { manifest });
+        let snapshot = ShardSnapshot::describe(position, manifest);
         *self.current.lock() = Some(snapshot.clone());
         *self.postponed.lock() = None;
         *self.gauges.lock() =
@@ -186,7 +201,7 @@ impl Snapshots {
         self.current
             .lock()
             .clone()
-            .unwrap_or_else(|| describe(&SnapshotPosition::default(), ShardSnapshot::default()))
+            .unwrap_or_else(|| ShardSnapshot::describe(&SnapshotPosition::default(), Bytes::new()))
     }
 
     /// Until the result is dropped, snapshots are only scheduled when the log is over its limit.
@@ -284,16 +299,4 @@ fn check_position(position: &[u8], log: &LogEnd) -> Result<(), StorageError> {
         Some(last) => log.check_follows(last),
         None => Err(StorageError::Invalid("the snapshot includes no log entry".to_owned())),
     }
-}
-
-fn describe(position: &SnapshotPosition, data: ShardSnapshot) -> Snapshot<ShardRaft> {
-    let snapshot_id = position
-        .last_log_id
-        .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
-    let meta = SnapshotMeta {
-        last_log_id: position.last_log_id,
-        last_membership: position.membership.clone(),
-        snapshot_id,
-    };
-    Snapshot { meta, snapshot: Box::new(data) }
 }
