@@ -304,18 +304,19 @@ impl Tables {
     /// Returns a table with all events up to a minute or two ago. Writes it first if necessary.
     ///
     /// # Errors
-    /// [`ErrorCode::ShardUnavailable`] if the table cannot be written, or is not finished in time.
+    /// [`ErrorCode::ShardUnavailable`] if the table cannot be written or read in time.
     pub async fn load(&self, name: &TableName) -> Result<Arc<Published>, Problem> {
         let asked_ms = self.router.clock().wall_ms();
         let mut tried = self.tried.subscribe();
-        if let Some(published) = self.ask(name, asked_ms) {
-            return Ok(self.newest(name, published).await);
-        }
-        self.wake.notify_one();
+        let until = Instant::now() + LOAD_TIME_MAX;
         let unavailable = |why: String| {
             Problem::new(ErrorCode::ShardUnavailable, why)
                 .retry_after_ms(PUBLISH_EVERY_MS as u64 / 2)
         };
+        if let Some(known) = self.ask(name, asked_ms) {
+            return self.newest(name, known, until).await.map_err(unavailable);
+        }
+        self.wake.notify_one();
         let written = async {
             loop {
                 if let Some(outcome) = self.outcome(name, asked_ms) {
@@ -339,7 +340,10 @@ impl Tables {
                 )
             }))
         };
-        tokio::time::timeout(LOAD_TIME_MAX, written).await.unwrap_or_else(|_| Err(late()))
+        let known =
+            tokio::time::timeout_at(until, written).await.unwrap_or_else(|_| Err(late()))?;
+        // The update may have read this version before the client asked.
+        self.newest(name, known, until).await.map_err(unavailable)
     }
 
     /// Registers a request for a table. Returns the table if it is recent enough.

@@ -13,12 +13,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_lake::digest;
 use tallymesh_lake::iceberg::{DataFile, PartChanges, SNAPSHOTS_KEPT_MS, ShardPart};
 use tallymesh_protocol::hash::ShardId;
+use tokio::time::Instant;
 
 use super::{ASKED_MS, PublishError, Published, PublisherState, TableState, Tables};
 use crate::config::tables::TableName;
@@ -29,8 +29,6 @@ const ASKED: &str = "asked";
 const CURRENT: &str = "current";
 /// How often a node reads the other nodes' requests.
 const EXCHANGE_EVERY_MS: i64 = 15_000;
-/// If the store takes longer to tell a table's newest version, a client gets the last known one.
-const NEWEST_TIME_MAX: Duration = Duration::from_secs(2);
 /// A part with at most this many files is written whole. A larger one gets a new list when more
 /// files than this have changed.
 pub(super) const PART_FILES_MAX: usize = 500;
@@ -259,14 +257,28 @@ impl Tables {
 
     /// The version in the store, if it is newer than `known`. Behind a load balancer, the client
     /// may have got it from another node already, and must not go back in time.
-    pub(super) async fn newest(&self, name: &TableName, known: Arc<Published>) -> Arc<Published> {
+    ///
+    /// Fails if the store does not tell, because `known` may have people who were forgotten since.
+    /// Clients lose little by that: the table's files are in the same store.
+    pub(super) async fn newest(
+        &self,
+        name: &TableName,
+        known: Arc<Published>,
+        until: Instant,
+    ) -> Result<Arc<Published>, String> {
         if !self.is_shared() {
-            return known;
+            return Ok(known);
         }
-        match tokio::time::timeout(NEWEST_TIME_MAX, self.announced(name)).await {
-            Ok(Ok(Some(stored))) if stored.checked_ms > known.checked_ms => Arc::new(stored),
-            _ => known,
-        }
+        let why = match tokio::time::timeout_at(until, self.announced(name)).await {
+            Ok(Ok(Some(stored))) if stored.checked_ms > known.checked_ms => {
+                return Ok(Arc::new(stored));
+            }
+            Ok(Ok(Some(_))) => return Ok(known),
+            Ok(Ok(None)) => "it is missing or damaged".to_owned(),
+            Ok(Err(why)) => why,
+            Err(_) => "no answer in time".to_owned(),
+        };
+        Err(format!("cannot read the newest version of {name} ({why}): ask again in a minute"))
     }
 
     async fn announced(&self, name: &TableName) -> Result<Option<Published>, String> {

@@ -87,8 +87,38 @@ async fn a_table_is_only_as_recent_as_its_oldest_part() {
     assert_eq!(told(first.update(now_ms + 1).await), (Some(old_ms), None), "nothing has changed");
     assert_eq!(told(slow.update(now_ms + 2).await), (Some(old_ms), None), "on the other node");
     assert_eq!(told(first.update(now_ms + 3).await), (Some(now_ms + 2), None));
-    let loaded = slow.tables.load(&slow.name).await.expect("is published");
-    assert_eq!(loaded.checked_ms, now_ms + 3, "all nodes serve the same version");
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_serves_the_newest_version_of_a_table_or_none() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    nodes[0].send(0..16).await;
+    let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
+    let now_ms = nodes[0].now_ms();
+    for at_ms in [now_ms, now_ms + 1] {
+        other.update(at_ms).await;
+        assert_eq!(first.update(at_ms).await.failure, None);
+    }
+    // The other node's own version is now one behind.
+    let load = async || {
+        let loaded = other.tables.load(&other.name).await;
+        loaded.map(|table| table.checked_ms).map_err(|problem| problem.code)
+    };
+    assert_eq!(load().await, Ok(now_ms + 1));
+
+    let current =
+        store.path().join(nodes[0].router.cluster_id()).join("_tables/default/events/current");
+    std::fs::remove_file(&current).expect("removes");
+    assert_eq!(load().await, Err(ErrorCode::ShardUnavailable));
+    // A link to itself makes the store fail, also for root.
+    std::os::unix::fs::symlink(&current, &current).expect("links");
+    assert_eq!(load().await, Err(ErrorCode::ShardUnavailable));
+
+    std::fs::remove_file(&current).expect("removes");
+    first.update(now_ms + 2).await;
+    assert_eq!(load().await, Ok(now_ms + 2));
     Node::stop_all(&nodes).await;
 }
 
