@@ -131,3 +131,24 @@ async fn other_nodes_aggregate_their_own_files_or_else_send_them() -> Result<()>
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_replica_reports_expired_events() -> Result<()> {
+    // With a single replica in all, one of the nodes can only learn the cutoff from the other.
+    let mut options = FleetOptions::new(2, binary()?);
+    (options.shards, options.replication) = (1, "1".to_owned());
+    options.settings.push("retention.raw=0s".to_owned());
+    let fleet = Fleet::start(options).await?;
+    send(&fleet, 0, 0..10).await?;
+    let sql = "select count(*) from events where time > now() - interval '1 day'";
+    for node in 0..2 {
+        let is_reported = async || match post(&fleet, node, sql).await {
+            HttpOutcome::Answered(got) if got["receipt"]["expired"][0]["table"] == "events" => {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
+        };
+        fleet.until("expired events are reported", PATIENCE, is_reported).await?;
+    }
+    Ok(())
+}

@@ -12,6 +12,7 @@ use tallymesh_storage::clock::Clock;
 
 use super::{NEW_YEAR_MS, crowded, files, numbers, roomy, send};
 use crate::http::harness::{ForwardClock, ON_A_HUGE_DISK, TestNode, TightDisk, in_time, pause};
+use crate::http::read::sql;
 
 const LARGE_EVENTS: i64 = 3_000;
 
@@ -29,12 +30,29 @@ async fn warnings(node: &TestNode) -> String {
     node.get("/health").await.body["warnings"].to_string()
 }
 
+/// Checks which tables SQL reports as lacking rows, if its program was built.
+async fn expect_expired(node: &TestNode, expected: &[&str]) {
+    if sql::program().is_none() {
+        return;
+    }
+    let counts = ["events", "rollups_1m", "rollups_1d"]
+        .map(|table| format!("select count(*) from {table} where time >= '2026-01-01'"));
+    let got = node.post_json("/v1/sql", &json!({"query": counts.join(" union all ")})).await;
+    let receipt = &got.body["receipt"];
+    let expired = receipt["expired"].as_array().into_iter().flatten();
+    let tables: Vec<&str> = expired.filter_map(|one| one["table"].as_str()).collect();
+    assert!(tables == expected && receipt["complete"] == false, "{got:?}");
+}
+
 /// A node checks its disk when it starts and then once a minute, so each restart is one step.
 async fn raw_events_go_before_minutes(has_store: bool) {
     let clock = ForwardClock::new();
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let mut node = TestNode::start_on(machine, roomy).await;
     assert_eq!(node.post_ndjson(large_events()).await.counts().1, LARGE_EVENTS as u64);
+    if let Some(program) = sql::program() {
+        node.config.sql.program = program.display().to_string();
+    }
     if has_store {
         let url = node.dir().join("lake").display().to_string();
         node.restart_with(|config| (config.lake.raw, config.lake.url) = (ByteSize::mib(1), url))
@@ -61,6 +79,7 @@ async fn raw_events_go_before_minutes(has_store: bool) {
     let by_minutes = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02&step=5m&agg=events";
     let minutes = node.get(by_minutes).await;
     assert_eq!(minutes.body["data"][0]["values"]["events"], 5, "{minutes:?}");
+    expect_expired(&node, &["events"]).await;
 
     node.restart_with(|_| {}).await;
     node.until("tallymesh_shard_evicted_windows_total", |windows| windows > 0.0).await;
@@ -70,6 +89,7 @@ async fn raw_events_go_before_minutes(has_store: bool) {
     let days =
         node.get("/v1/query?metric=page_view&from=2026-01-01&to=2026-01-04&agg=events").await;
     assert_eq!(days.body["data"][0]["values"]["events"], LARGE_EVENTS, "{days:?}");
+    expect_expired(&node, &["events", "rollups_1m"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
