@@ -1,14 +1,16 @@
 //! A file that cannot be moved to its storage class is postponed, and other files do not wait.
+//! One that has been moved stays in its class.
 
 use std::path::PathBuf;
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::IntoResponse;
+use tallymesh_protocol::time::DAY_MS;
 use tokio::sync::mpsc;
 
-use super::{listen, listing, serve};
-use crate::http::harness::{TestNode, answer, client, in_time};
+use super::{audit, listen, listing, serve};
+use crate::http::harness::{TestNode, answer, client, in_time, pause};
 use crate::http::lake::small_files::add_file;
 use crate::http::lake::{NEW_YEAR_MS, roomy};
 use crate::http::process::Running;
@@ -75,6 +77,24 @@ async fn expect_uploads(uploads: &mut mpsc::Receiver<Upload>, expected: &[Upload
     }
 }
 
+/// Waits until the shard has recorded this many uploads since the node started.
+async fn until_stored(running: &Running, uploads: usize) {
+    let (client, url) = (client(), format!("{}/metrics", running.url));
+    let stored = |line: &str| {
+        line.strip_prefix("tallymesh_history_files_stored_total ")?.parse::<usize>().ok()
+    };
+    in_time("recorded uploads", async {
+        loop {
+            let metrics = client.get(&url).send().await.expect("an answer");
+            if metrics.text().await.expect("text").lines().find_map(stored) >= Some(uploads) {
+                return;
+            }
+            pause().await;
+        }
+    })
+    .await;
+}
+
 /// The warnings of a node, which has to be healthy and to consider its store usable.
 async fn warnings(running: &Running) -> String {
     let health = answer(client().get(format!("{}/health", running.url))).await.body;
@@ -119,4 +139,34 @@ async fn a_refused_storage_class_is_postponed_and_shown_in_health() {
     expect_uploads(&mut uploads, &expected).await;
     let told = warnings(&running).await;
     assert!(told.contains("cannot be moved to GLACIER_IR (lake.storage_class)"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_the_setting_leaves_files_in_their_storage_class() {
+    let lake = tempfile::tempdir().expect("a directory");
+    let (url, mut uploads) = bucket(lake.path().to_owned(), Fault::None).await;
+    let mut node = TestNode::start_with(roomy).await;
+    add_file(&mut node, 1, NEW_YEAR_MS).await;
+    let january_days = (node.node().app().now_ms() - NEW_YEAR_MS) / DAY_MS;
+    node.stop().await;
+    let running = serve(&node, &url, &[CLASSES]);
+    expect_uploads(&mut uploads, &[(JANUARY, false), (JANUARY, true)]).await;
+    until_stored(&running, 2).await;
+    drop(running);
+
+    // A new file shows when uploads have begun. January's turn comes right after it.
+    node.restart_with(|_| {}).await;
+    add_file(&mut node, 2, NEW_YEAR_MS - 20 * DAY_MS).await;
+    node.stop().await;
+    let running = serve(&node, &url, &[]);
+    expect_uploads(&mut uploads, &[(DECEMBER, false)]).await;
+    until_stored(&running, 1).await;
+    audit(&running).await;
+    drop(running);
+
+    // That node may have ended too soon to do harm. This one has no class for January either, and
+    // must pass it over to reach December, because files take turns in the order of their arrival.
+    let classes = format!(r#"lake.storage_class={{ {}d = "GLACIER_IR" }}"#, january_days + 10);
+    let _running = serve(&node, &url, &[&classes]);
+    expect_uploads(&mut uploads, &[(DECEMBER, true)]).await;
 }
