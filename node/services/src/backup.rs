@@ -246,12 +246,14 @@ impl Backups {
                 continue;
             };
             let work = async {
-                self.hold_rows(ROWS_HELD_MS).await;
+                if !order.dry_run {
+                    self.claim(began_ms).await?;
+                }
                 let made = tokio::select! {
                     made = self.carry_out(&order, began_ms, &progress) => made,
                     Ok(()) = cancelled => Err("it was cancelled".to_owned()),
                 };
-                self.hold_rows(0).await;
+                self.release_rows().await;
                 made
             };
             let Some(made) = context.wait(work).await else { return };
@@ -305,6 +307,23 @@ impl Backups {
         let has_rest =
             record.failure.is_some_and(|failure| lasts(failure.at_ms, RETRY_MS.min(every_ms)));
         !has_rest && record.last.is_none_or(|last| !lasts(last.made_ms, every_ms))
+    }
+
+    /// Makes this the cluster's only running backup, and then holds the journey rows. A shard does
+    /// not know whose hold it has, so only the node that the record names may set or end it.
+    async fn claim(&self, began_ms: i64) -> Result<(), String> {
+        self.history.check_fence()?;
+        record::begin(&self.router, &self.node, began_ms).await?;
+        self.hold_rows(ROWS_HELD_MS).await;
+        Ok(())
+    }
+
+    /// Ends this node's hold. It has none after a dry run, or once another node has taken over.
+    async fn release_rows(&self) {
+        if self.record().running.is_none_or(|running| running.node != self.node) {
+            return;
+        }
+        self.hold_rows(0).await;
     }
 
     /// Keeps journey rows from moving between shards, so that the snapshots have each of them
@@ -402,8 +421,7 @@ impl Backups {
                     .sizes(&taken);
             return Ok((made(String::new(), bytes, new_bytes), 0, None));
         }
-        self.history.check_fence()?;
-        record::begin(&self.router, &self.node, began_ms).await?;
+        record::note_snapshots(&self.router, &self.node, began_ms).await?;
         // The metadata must be newer than all shards: a shard that uses a metric definition which
         // its cluster does not know refuses events. But it must not be much newer, or it would
         // tell of replays that the shards have not seen.

@@ -1,5 +1,7 @@
 //! Backups of a single node, and the errors that a restore can detect.
 
+mod fleet;
+
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};

@@ -41,6 +41,9 @@ pub struct Made {
 pub struct Running {
     pub node: String,
     pub began_ms: i64,
+    /// Whether all shards have been saved.
+    #[serde(default)]
+    pub has_snapshots: bool,
     /// Whether everything has been copied and the backup is about to become valid.
     #[serde(default)]
     pub ends: bool,
@@ -76,6 +79,12 @@ impl Record {
 
     pub fn of(state: &MetaState) -> Self {
         Self::at(state).1
+    }
+
+    /// The running backup, which must be the one that `node` began at that time.
+    fn own(&mut self, node: &str, began_ms: i64) -> Result<&mut Running, String> {
+        let own = self.running.as_mut().filter(|own| own.node == node && own.began_ms == began_ms);
+        own.ok_or_else(|| "another node has started a backup meanwhile".to_owned())
     }
 }
 
@@ -136,10 +145,28 @@ pub async fn begin(router: &ShardRouter, node: &str, began_ms: i64) -> Result<()
                 rfc3339(other.began_ms)
             )),
             _ => Ok(Record {
-                running: Some(Running { node: node.to_owned(), began_ms, ends: false }),
+                running: Some(Running {
+                    node: node.to_owned(),
+                    began_ms,
+                    has_snapshots: false,
+                    ends: false,
+                }),
                 ..record
             }),
         }
+    })
+    .await
+}
+
+/// Records that all shards have been saved. Afterwards, this node's metadata is at least as new as
+/// any of the snapshots.
+///
+/// # Errors
+/// As for [`confirm`].
+pub async fn note_snapshots(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
+    change(router, |mut record| {
+        record.own(node, began_ms)?.has_snapshots = true;
+        Ok(record)
     })
     .await
 }
@@ -149,11 +176,9 @@ pub async fn begin(router: &ShardRouter, node: &str, began_ms: i64) -> Result<()
 /// # Errors
 /// This node was unreachable for so long that another one started a backup.
 pub async fn confirm(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
-    change(router, |record| match &record.running {
-        Some(own) if own.node == node && own.began_ms == began_ms => {
-            Ok(Record { running: Some(Running { ends: true, ..own.clone() }), ..record })
-        }
-        _ => Err("another node has started a backup meanwhile".to_owned()),
+    change(router, |mut record| {
+        record.own(node, began_ms)?.ends = true;
+        Ok(record)
     })
     .await
 }
