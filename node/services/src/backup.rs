@@ -3,6 +3,7 @@
 //! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
 //! configured place beforehand.
 
+mod keep;
 pub mod manifest;
 #[cfg_attr(not(feature = "lake"), path = "backup/without_place.rs")]
 pub mod place;
@@ -56,8 +57,9 @@ const DUTY: &str = "backups";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     pub url: String,
-    /// How many backups of the cluster to keep; 0 keeps all.
-    pub keep: u32,
+    /// How many backups of the cluster to keep; 0 keeps all. `None` for a scheduled backup, which
+    /// follows `backup.keep`.
+    pub keep: Option<u32>,
     /// Whether to only compute the backup's size, without making it.
     pub dry_run: bool,
     /// Whether to go on without history files that the cluster has lost.
@@ -227,7 +229,7 @@ impl Backups {
                 // A requested backup may have started first. The probe reports an invalid place.
                 let _ = self.begin(Order {
                     url: self.config.url.clone(),
-                    keep: self.config.keep,
+                    keep: None,
                     dry_run: false,
                     allow_missing: false,
                 });
@@ -439,7 +441,11 @@ impl Backups {
         // If the id is taken, use the next free second. Only tests or scripts make several backups
         // within a second.
         let id = ids.find(|id| !others.contains(id)).unwrap_or_default();
-        record::confirm(&self.router, &self.node, began_ms).await?;
+        let scheduled_keep = match order.keep {
+            Some(_) => None,
+            None => keep::scheduled(self.config.keep, self.record().keep, others.len()),
+        };
+        record::confirm(&self.router, &self.node, began_ms, scheduled_keep).await?;
         let metadata = writer
             .copy_metadata(serde_json::to_vec(&*state).map_err(|e| e.to_string())?.into())
             .await?;
@@ -457,8 +463,8 @@ impl Backups {
         };
         vault.write(&manifest).await?;
         let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
-        let (removed, warning) = match (order.keep, foreign) {
-            (0, _) => (0, None),
+        let (removed, warning) = match (order.keep.or(scheduled_keep), foreign) {
+            (Some(0), _) => (0, None),
             (_, Some(id)) => {
                 let warning = format!(
                     "old backups were not deleted, because this cluster does not know of {id}: if \
@@ -470,7 +476,16 @@ impl Backups {
                 );
                 (0, Some(warning))
             }
-            (keep, None) => match vault.prune(keep as usize, &manifest.id, &losses).await {
+            (None, None) => {
+                let warning = format!(
+                    "old backups were not deleted, because node {} lacks `backup.keep` and found \
+                     more than it would keep by default: set it on every node",
+                    self.node
+                );
+                tracing::warn!(warning, "it is unknown how many backups to keep");
+                (0, Some(warning))
+            }
+            (Some(keep), None) => match vault.prune(keep as usize, &manifest.id, &losses).await {
                 Ok(removed) => (removed, None),
                 Err(why) => {
                     tracing::warn!(error = why, "cannot delete old backups");
@@ -539,7 +554,7 @@ mod tests {
     #[test]
     fn a_request_that_was_accepted_before_the_actor_runs_is_carried_out() {
         let order =
-            Order { url: "/backups".to_owned(), keep: 0, dry_run: false, allow_missing: false };
+            Order { url: "/backups".to_owned(), keep: None, dry_run: false, allow_missing: false };
         let running = || Running {
             number: 1,
             dry_run: false,

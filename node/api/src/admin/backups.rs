@@ -253,7 +253,7 @@ async fn begin_backup(
         .field("url")
         .into());
     }
-    app.backups.begin(Order { url, keep, dry_run, allow_missing })?;
+    app.backups.begin(Order { url, keep: Some(keep), dry_run, allow_missing })?;
     Ok(shown(&app))
 }
 

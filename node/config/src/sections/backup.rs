@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ConfigError;
 use crate::faults::{between, invalid};
-use crate::units::Period;
+use crate::units::{OrAuto, Period};
 
 /// Options that a bucket's URL may have. Any other one could be a secret.
 const OPTIONS: [&str; 2] = ["endpoint=", "region="];
@@ -22,15 +22,21 @@ pub struct Backup {
     pub url: String,
     /// How often a backup is made; zero means only on request.
     pub every: Period,
-    /// How many scheduled backups are kept; 0 keeps all.
-    pub keep: u32,
+    /// How many scheduled backups are kept; 0 keeps all. `auto` follows the cluster's last
+    /// scheduled backup.
+    pub keep: OrAuto<u32>,
     /// File with the key that encrypts backups; empty means they are not encrypted.
     pub key_file: String,
 }
 
 impl Default for Backup {
     fn default() -> Self {
-        Self { url: String::new(), every: Period::ZERO, keep: 28, key_file: String::new() }
+        Self {
+            url: String::new(),
+            every: Period::ZERO,
+            keep: OrAuto::Auto,
+            key_file: String::new(),
+        }
     }
 }
 

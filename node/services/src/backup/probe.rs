@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Backups;
 use super::place::Place;
+use super::{Backups, keep};
 
 /// Initial and maximum pause after a failure. The pause doubles each time.
 const RETRY: Duration = Duration::from_secs(1);
@@ -46,8 +46,9 @@ impl Backups {
         let written = place.write(name, Bytes::from_static(PROBE.as_bytes())).await;
         written.map_err(|why| format!("writing fails: {why}"))?;
         let (read, deleted) = (place.read(name).await, place.delete(name).await);
+        let keeps_all = keep::scheduled(self.config.keep, self.record().keep, 0) == Some(0);
         // Only the removal of old backups reads and deletes.
-        if self.config.every.as_ms() > 0 && self.config.keep > 0 {
+        if self.config.every.as_ms() > 0 && !keeps_all {
             read.map_err(|why| format!("reading fails, which `backup.keep` needs: {why}"))?;
             deleted.map_err(|why| format!("deleting fails, which `backup.keep` needs: {why}"))?;
         }

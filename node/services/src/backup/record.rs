@@ -63,6 +63,9 @@ pub struct Record {
     pub last: Option<Made>,
     /// The failure of an attempt made after the newest complete backup, if any.
     pub failure: Option<Failure>,
+    /// How many backups the last scheduled one was to keep. Older builds drop this when they write
+    /// the record.
+    pub keep: Option<u32>,
 }
 
 impl Record {
@@ -171,13 +174,19 @@ pub async fn note_snapshots(router: &ShardRouter, node: &str, began_ms: i64) -> 
     .await
 }
 
-/// Confirms that the backup is still the current one.
+/// Confirms that the backup is still the current one. A scheduled backup also records its `keep`.
 ///
 /// # Errors
 /// This node was unreachable for so long that another one started a backup.
-pub async fn confirm(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
+pub async fn confirm(
+    router: &ShardRouter,
+    node: &str,
+    began_ms: i64,
+    keep: Option<u32>,
+) -> Result<(), String> {
     change(router, |mut record| {
         record.own(node, began_ms)?.ends = true;
+        record.keep = keep.or(record.keep);
         Ok(record)
     })
     .await
@@ -196,7 +205,7 @@ pub async fn end(
             return Ok(record);
         }
         Ok(match made {
-            Ok(made) => Record { last: Some(made.clone()), ..Record::default() },
+            Ok(made) => Record { last: Some(made.clone()), keep: record.keep, ..Record::default() },
             Err(why) => Record {
                 running: None,
                 failure: Some(Failure { at_ms, why: why.to_owned() }),

@@ -1,13 +1,14 @@
 //! Backups in a fleet, whose nodes must not undo each other's work.
 
 use serde_json::json;
-use tallymesh_node::backup::record;
+use tallymesh_node::backup::{Order, record};
 use tallymesh_node::boot::Machine;
+use tallymesh_node::config::units::OrAuto;
 use tallymesh_protocol::parcel::Message;
 
 use super::back_up;
 use crate::http::admin::fleet::{fleet_with, stop};
-use crate::http::harness::{in_time, pause};
+use crate::http::harness::{TestNode, in_time, pause};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_or_a_second_backup_does_not_release_the_rows_that_another_node_holds() {
@@ -36,5 +37,48 @@ async fn a_dry_run_or_a_second_backup_does_not_release_the_rows_that_another_nod
     let made = back_up(&nodes[0], json!({"url": url})).await;
     assert!(made["outcome"]["failure"].is_null(), "{made}");
     app.router.tell_about_rows(piece).await.expect("n1 has released the rows");
+    stop(&mut nodes).await;
+}
+
+/// Makes a backup as the schedule would, and returns the number of old ones that it removed.
+async fn removed_on_schedule(node: &TestNode, url: &str) -> usize {
+    let backups = &node.node().app().backups;
+    let order = Order { url: url.to_owned(), keep: None, dry_run: false, allow_missing: false };
+    backups.begin(order).expect("begins");
+    in_time("a backup", async {
+        while backups.with_status(|running, _| running.is_some()) {
+            pause().await;
+        }
+    })
+    .await;
+    let outcome = backups.with_status(|_, last| last.cloned()).expect("it has ended");
+    assert!(outcome.made.is_ok() && outcome.warning.is_none(), "{outcome:?}");
+    outcome.removed
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_keep_follows_the_last_scheduled_backup() {
+    let mut nodes = fleet_with(
+        |_| Machine::this_one(),
+        |at, config| {
+            config.cluster.shards = 1;
+            if at == 0 {
+                config.backup.keep = OrAuto::Set(2);
+            }
+        },
+    )
+    .await;
+    let url = nodes[0].dir().join("backups").display().to_string();
+    assert_eq!(removed_on_schedule(&nodes[0], &url).await, 0);
+    // The number in a request applies to that request only.
+    let requested = back_up(&nodes[0], json!({"url": url, "keep": 5})).await;
+    assert!(requested["outcome"]["failure"].is_null(), "{requested}");
+    in_time("the end of that backup on n2", async {
+        while nodes[1].node().app().backups.record() != nodes[0].node().app().backups.record() {
+            pause().await;
+        }
+    })
+    .await;
+    assert_eq!(removed_on_schedule(&nodes[1], &url).await, 1);
     stop(&mut nodes).await;
 }
