@@ -5,11 +5,13 @@ mod rules;
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::alerts::TAKEN_MS;
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::Period;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
-use super::harness::{TestNode, answer, in_time};
+use super::harness::{ForwardClock, TestNode, answer, in_time};
 
 const MINUTE_MS: i64 = 60_000;
 
@@ -472,10 +474,14 @@ async fn the_cause_is_found_from_before_the_alert_noticed_and_kept_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mail_waits_while_the_sending_node_has_no_mail_server() {
-    let mut node = TestNode::start_with(|config| {
+async fn mail_waits_until_the_sending_node_has_a_mail_server() {
+    let receiver = Receiver::new().await;
+    let server = format!("smtp://{}", receiver.0.local_addr().expect("bound"));
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |config| {
         config.alerts.every = Period::ms(50);
-        config.alerts.mail_server.0 = "smtp://127.0.0.1:587".to_owned();
+        config.alerts.mail_server.0.clone_from(&server);
         config.alerts.mail_from = "t@a.example".to_owned();
     })
     .await;
@@ -486,4 +492,12 @@ async fn mail_waits_while_the_sending_node_has_no_mail_server() {
     save(&node, "errors", json!({"query": {"metric": "error"}, "when": "> 1", "to": "mail"})).await;
     let waits = until_told(&node, "waiting").await;
     assert!(waits["answer"].to_string().contains("alerts.mail_server"), "{waits}");
+
+    node.stop().await;
+    // The message stays reserved for its last sender this long.
+    clock.advance(TAKEN_MS);
+    node.restart_with(|config| config.alerts.mail_server.0 = server).await;
+    let mail = receiver.next_mail().await;
+    assert!(mail.contains("RCPT TO:<ops@a.example>") && mail.contains("errors"), "{mail}");
+    until_told(&node, "taken").await;
 }
