@@ -1,9 +1,12 @@
-//! A fleet whose nodes disagree about the export. No ClickHouse has to run for this.
+//! A fleet whose nodes disagree about the export.
 
 use serde_json::json;
+use tallymesh_clickhouse::server::Server;
+use tallymesh_clickhouse::test_server::TestServer;
 use tallymesh_node::boot::Machine;
 use tallymesh_protocol::query::audit::Layer;
 
+use super::history::{EVENTS, until_number, with_events};
 use crate::http::admin::fleet::{fleet_with, stop};
 use crate::http::harness::{TestNode, in_time, pause};
 
@@ -76,5 +79,23 @@ async fn a_node_without_clickhouse_is_reported_and_queues_erasures_while_others_
         until_warned(node, &[]).await;
     }
     assert_eq!(forget(&nodes[2], "bob").await, 1, "nothing is added once nobody exports");
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    server.migrate().await.expect("the tables are created");
+    // No shard has these events, so only the erasure that n3 has queued can delete one.
+    let old = "INSERT INTO analytics.events (tenant, event_id, user_id, shard) VALUES \
+               ('default', '1', 'ada', 98), ('default', '2', 'eve', 99)";
+    server.run(old).await.expect("it is run");
+    until_number(&server, EVENTS, 2).await;
+    // Erasures wait for the leader of shard 0, which may be any of the nodes.
+    for node in &mut nodes {
+        node.restart_with(with_events(clickhouse.url())).await;
+    }
+    until_number(&server, EVENTS, 1).await;
+    let left = server.ask::<(String,)>("SELECT user_id FROM analytics.events FINAL").await;
+    assert_eq!(left, Ok(vec![("eve".to_owned(),)]));
+    nodes[2].until("tallymesh_clickhouse_pending_erasures", |pending| pending == 0.0).await;
     stop(&mut nodes).await;
 }
