@@ -7,23 +7,21 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::losses::Loss;
-use tallymesh_node::backup::Backups;
 use tallymesh_node::backup::manifest::Manifest;
 use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::restore::{Restored, restore};
 use tallymesh_node::backup::seal::Seal;
 use tallymesh_node::backup::vault::{Vault, list};
 use tallymesh_node::backup::writer::Progress;
-use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
-use tallymesh_node::config::units::{ByteSize, Keep, Period};
+use tallymesh_node::config::units::{ByteSize, Keep};
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_storage::shard::backup::SnapshotContents;
 
-use super::harness::{ForwardClock, TestNode, answer, in_time, run_command};
+use super::harness::{TestNode, answer, in_time, run_command};
 use super::lake::{crowded, numbers, send};
 
 pub async fn back_up(node: &TestNode, order: Value) -> Value {
@@ -547,21 +545,4 @@ async fn a_node_that_a_recovery_left_behind_does_not_touch_the_backups() {
     node.restart_with(|config| config.node.data_dir = old.display().to_string()).await;
     let (code, told) = run_command(&["backup", &url.display().to_string()], &node.url("")).await;
     assert!(code != 0 && told.contains("after a recovery"), "{told}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_schedule_that_the_node_on_duty_lacks_is_reported() {
-    let clock = ForwardClock::new();
-    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
-    let node = TestNode::start_on(machine, |_| ()).await;
-    let (app, mut config) = (node.node().app(), node.config.clone());
-    config.backup.every = Period::hours(6);
-    // Stands for another node, which has a schedule but is never on duty.
-    let scheduled = Backups::new(&config, app.router.clone(), app.tables.history().clone());
-    assert_eq!(scheduled.warning(), None);
-    clock.advance(11 * 60_000);
-    assert!(scheduled.warning().expect("a warning").contains("none has been made"));
-    assert_eq!(app.backups.warning(), None);
-    back_up(&node, json!({"url": node.dir().join("backups")})).await;
-    assert_eq!(scheduled.warning(), None);
 }

@@ -71,7 +71,7 @@ async fn fleet() -> Vec<TestNode> {
     fleet_with(|_| Machine::this_one(), |_, _| {}).await
 }
 
-async fn whole(nodes: &[TestNode]) {
+pub async fn whole(nodes: &[TestNode]) {
     for node in nodes {
         in_time("a whole node", async {
             while !node.get("/ready?copies=all").await.is_ok() {

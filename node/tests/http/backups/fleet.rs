@@ -3,12 +3,13 @@
 use serde_json::json;
 use tallymesh_node::backup::{Order, record};
 use tallymesh_node::boot::Machine;
-use tallymesh_node::config::units::OrAuto;
+use tallymesh_node::config::units::{OrAuto, Period};
 use tallymesh_protocol::parcel::Message;
+use tallymesh_protocol::time::MINUTE_MS;
 
 use super::back_up;
-use crate::http::admin::fleet::{fleet_with, stop};
-use crate::http::harness::{TestNode, in_time, pause};
+use crate::http::admin::fleet::{fleet_with, stop, whole};
+use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_or_a_second_backup_does_not_release_the_rows_that_another_node_holds() {
@@ -80,5 +81,39 @@ async fn a_node_without_keep_follows_the_last_scheduled_backup() {
     })
     .await;
     assert_eq!(removed_on_schedule(&nodes[1], &url).await, 1);
+    stop(&mut nodes).await;
+}
+
+async fn misses_first_backup(node: &TestNode) -> bool {
+    node.get("/health").await.body["warnings"].to_string().contains("none has been made")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_that_the_node_on_duty_lacks_is_reported() {
+    let clock = ForwardClock::new();
+    let mut nodes = fleet_with(
+        |_| Machine { clock: clock.clone(), ..Machine::this_one() },
+        |_, config| config.cluster.shards = 1,
+    )
+    .await;
+    let url = nodes[0].dir().join("backups").display().to_string();
+    // The node on duty comes last.
+    nodes.sort_by_cached_key(|node| node.node().app().router.is_on_duty("backups"));
+    nodes[0]
+        .restart_with(|config| {
+            config.backup.url.clone_from(&url);
+            config.backup.every = Period::hours(6);
+        })
+        .await;
+    whole(&nodes).await;
+    assert!(!misses_first_backup(&nodes[0]).await);
+    clock.advance(11 * MINUTE_MS);
+    assert!(misses_first_backup(&nodes[0]).await);
+    assert!(!misses_first_backup(&nodes[2]).await, "it knows of no schedule");
+
+    whole(&nodes).await;
+    let made = back_up(&nodes[0], json!({"url": url})).await;
+    assert!(made["outcome"]["failure"].is_null(), "{made}");
+    assert!(!misses_first_backup(&nodes[0]).await);
     stop(&mut nodes).await;
 }
