@@ -2,12 +2,12 @@
 //! saved queries. The cluster stores their text and author; only the code for each kind of document
 //! interprets the text.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
-use tallymesh_protocol::log_format::FORMAT_LOST;
+use tallymesh_protocol::log_format::{FORMAT_LOST, FORMAT_PROGRESS};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
@@ -24,6 +24,9 @@ pub const ANNOTATIONS: &str = "annotations";
 /// The document kind for the column lists of data lake files. Nodes write these and only ever
 /// append, so earlier versions are not kept.
 pub const COLUMNS: &str = "columns";
+/// The document kind for the orders of replays and deletions. Each report of progress makes a new
+/// version, so earlier versions are not kept.
+pub const REPLAYS: &str = "replays";
 /// Text included in every error for a change that was based on an outdated version.
 pub const CONFLICT: &str = "was changed meanwhile";
 /// Maximum total size of a cluster's documents in bytes, including earlier versions. Every node has
@@ -128,6 +131,16 @@ impl Documents {
             || serde_json::to_vec(self).is_ok_and(|json| json.len() <= SENT_BYTES_MAX)
     }
 
+    fn drop_earlier(&mut self, kind: &str) {
+        let with_earlier = self.everywhere(kind).filter(|(.., of)| !of.earlier.is_empty());
+        let tenants: BTreeSet<Tenant> = with_earlier.map(|(tenant, ..)| tenant.clone()).collect();
+        for tenant in tenants {
+            for document in self.named(&tenant, kind).values_mut() {
+                Arc::make_mut(document).earlier = VecDeque::new();
+            }
+        }
+    }
+
     fn named(&mut self, tenant: &Tenant, kind: &str) -> &mut BTreeMap<String, Arc<Document>> {
         let kinds = Arc::make_mut(&mut self.0).entry(tenant.clone()).or_default();
         Arc::make_mut(kinds.entry(kind.to_owned()).or_default())
@@ -190,6 +203,11 @@ impl MetaState {
                 "there are {most} {kind} already, which is the limit: remove some"
             ));
         }
+        let is_order = kind == REPLAYS && self.all_read(FORMAT_PROGRESS);
+        if is_order {
+            // The versions that older builds have kept may take all the room.
+            self.documents.drop_earlier(REPLAYS);
+        }
         if self.documents.bytes() + body.len() > DOCUMENTS_BYTES_MAX {
             return Err(format!(
                 "the documents of this cluster reach the limit of {} MiB: remove some",
@@ -202,7 +220,7 @@ impl MetaState {
         }
         let newest = Written { version: from + 1, body, by, at_ms };
         let document = match there {
-            Some(document) if kind != COLUMNS => document.followed_by(newest),
+            Some(document) if kind != COLUMNS && !is_order => document.followed_by(newest),
             _ => Document { newest, earlier: VecDeque::new() },
         };
         self.documents.named(&tenant, &kind).insert(name, Arc::new(document));
@@ -232,10 +250,11 @@ fn conflict(name: &str, version: u64, from: u64) -> String {
 mod tests {
     use rand::SeedableRng;
     use rand::rngs::StdRng;
+    use tallymesh_peer::NodeId;
 
-    use super::super::MetaCommand;
     use super::super::audit::{Author, with_audit_entry};
     use super::super::tenants::TenantRecord;
+    use super::super::{Member, MemberState, MetaCommand};
     use super::*;
 
     fn state() -> MetaState {
@@ -343,6 +362,32 @@ mod tests {
             .take_while(|n| state.apply(put(&format!("long-{n}"), 0, &long)).is_ok())
             .count();
         assert_eq!(kept, DOCUMENTS_BYTES_MAX / DOCUMENT_BYTES_MAX - 1);
+    }
+
+    #[test]
+    fn progress_reports_take_no_room_once_all_members_are_upgraded() {
+        let mut state = state();
+        let report = |state: &mut MetaState, step: u64| {
+            let MetaCommand::Document(change) =
+                put(&(step / 3).to_string(), step % 3, &"x".repeat(DOCUMENT_BYTES_MAX))
+            else {
+                unreachable!("it makes a document")
+            };
+            state.change_document(DocumentChange { kind: REPLAYS.to_owned(), ..change })
+        };
+        let member_that_reads = |reads| Member {
+            node: NodeId::from_member(1, 0),
+            name: "n1".to_owned(),
+            address: String::new(),
+            state: MemberState::Active,
+            reads,
+        };
+        state.members.insert(1, member_that_reads(FORMAT_PROGRESS - 1));
+        let refused = (0..200).find(|step| report(&mut state, *step).is_err());
+        assert_eq!(refused, Some(128), "as in an older build");
+        state.members.insert(1, member_that_reads(FORMAT_PROGRESS));
+        (128..300).for_each(|step| report(&mut state, step).expect("there is room"));
+        assert_eq!(state.documents.bytes(), 100 * DOCUMENT_BYTES_MAX);
     }
 
     #[test]

@@ -405,6 +405,7 @@ async fn delete(
         plan(&app.router, &caller.tenant, which, asked.dry_run).await?;
     let order = order_of(&app, &caller, name, names, days, to_read, back);
     if !asked.dry_run {
+        order::check_queue(app.router.agreed().state(), &caller.tenant)?;
         order::begin(&app.router, &caller.author(), &caller.tenant, &order)
             .await
             .map_err(|why| bad("event", why))?;

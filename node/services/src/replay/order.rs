@@ -2,6 +2,7 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
+mod room;
 mod store;
 
 use std::collections::BTreeMap;
@@ -16,9 +17,10 @@ use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
+pub use self::room::{BACK_KEPT_MAX, check_queue};
 pub use self::store::{
-    BACK_KEPT_MAX, all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running,
-    running_by_now, update, update_as,
+    all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running, running_by_now,
+    update, update_as,
 };
 pub(super) use self::store::{everywhere, people_left};
 use super::days::LeftOut;

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::meta::documents::Documents;
 use tallymesh_protocol::encode::recount::Recounter;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
@@ -83,8 +84,14 @@ impl Replays {
 
     async fn run_orders(&self, mut context: Context) {
         let mut pause = TICK;
+        let (mut parsed, mut running) = (Documents::default(), Vec::new());
         while context.pause(pause).await {
-            let Some(goes_on) = context.wait(self.run_next()).await else { return };
+            // Finished orders can take megabytes, too much to parse at every tick.
+            let state = self.router.agreed().state().clone();
+            if state.documents != parsed {
+                (parsed, running) = (state.documents.clone(), order::running(&state));
+            }
+            let Some(goes_on) = context.wait(self.run_next(&running)).await else { return };
             pause = if goes_on { TICK } else { TICK_MAX.min(2 * pause) };
         }
     }
@@ -98,9 +105,8 @@ impl Replays {
     }
 
     /// Does the work that is due. Returns `false` after a failure that may be temporary.
-    async fn run_next(&self) -> bool {
+    async fn run_next(&self, running: &[(Tenant, Order)]) -> bool {
         let agreed = self.router.agreed();
-        let running = order::running(agreed.state());
         if running.is_empty() {
             self.holders.clear();
         }
@@ -114,9 +120,9 @@ impl Replays {
             .filter(|shard| shard.leads && shard.stopped.is_none())
             .map(|shard| ShardId(shard.shard));
         let led: Vec<ShardId> = led.collect();
-        self.give_up_others(&led, &running).await;
+        self.give_up_others(&led, running).await;
         // A shard can only build windows for one order at a time.
-        let Some((tenant, order)) = next_order(&running, self.router.shards()) else { return true };
+        let Some((tenant, order)) = next_order(running, self.router.shards()) else { return true };
         if order.is_paused(self.router.clock().wall_ms()) {
             return true;
         }

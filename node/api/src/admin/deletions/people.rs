@@ -125,6 +125,7 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
                       `tallymesh health` lists them";
         return Err(Problem::new(ErrorCode::Overloaded, detail));
     }
+    order::check_queue(app.router.agreed().state(), &caller.tenant)?;
     for user in users {
         app.ingest.forget_profile(caller, user).await?;
     }

@@ -5,18 +5,15 @@ use std::collections::{BTreeMap, HashMap};
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
-use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange};
+use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange, REPLAYS};
 use tallymesh_cluster::meta::metrics::uncounted::Narrowing;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
+use super::room::{self, Stored};
 use super::{ForgottenPerson, Order, Stage};
-use crate::documents::replays::KIND;
 
-/// Maximum number of finished deletions to keep per tenant, and of failed requests to forget people
-/// besides. The audit log lists all of them.
-pub const BACK_KEPT_MAX: usize = 50;
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
 /// Assumed maximum difference between the clocks of nodes, in milliseconds.
@@ -25,7 +22,7 @@ const SKEW_MS_MAX: i64 = 60_000;
 /// Reads an order and the version of its document. `None` if it is missing, or was written by
 /// another build and cannot be parsed.
 fn read(state: &MetaState, tenant: &str, metric: &str) -> Option<(u64, Order)> {
-    let document = state.documents.get(tenant, KIND, metric)?;
+    let document = state.documents.get(tenant, REPLAYS, metric)?;
     Some((document.newest.version, serde_json::from_str(&document.newest.body).ok()?))
 }
 
@@ -38,7 +35,7 @@ pub fn find(state: &MetaState, tenant: &Tenant, metric: &str) -> Option<Order> {
 pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
     state
         .documents
-        .of(tenant.as_str(), KIND)
+        .of(tenant.as_str(), REPLAYS)
         .filter_map(|(_, document)| serde_json::from_str(&document.newest.body).ok())
         .collect()
 }
@@ -48,7 +45,7 @@ pub(in crate::replay) fn everywhere(state: &MetaState) -> impl Iterator<Item = (
 }
 
 fn with_versions(state: &MetaState) -> impl Iterator<Item = (Tenant, u64, Order)> {
-    state.documents.everywhere(KIND).filter_map(|(tenant, _, document)| {
+    state.documents.everywhere(REPLAYS).filter_map(|(tenant, _, document)| {
         let order = serde_json::from_str(&document.newest.body).ok()?;
         Some((tenant.clone(), document.newest.version, order))
     })
@@ -155,7 +152,7 @@ fn command(
         .transpose()
         .map_err(|error| error.to_string())?
         .map(Into::into);
-    let (kind, name) = (KIND.to_owned(), metric.to_owned());
+    let (kind, name) = (REPLAYS.to_owned(), metric.to_owned());
     Ok(MetaCommand::Document(DocumentChange {
         tenant: tenant.clone(),
         kind,
@@ -187,13 +184,13 @@ pub async fn begin(
     }
     if order.back.is_some() {
         settle_failed(router, tenant).await?;
-        forget_oldest(router, tenant).await?;
+        forget_oldest(router).await?;
     }
     let version = router
         .agreed()
         .state()
         .documents
-        .get(tenant.as_str(), KIND, metric)
+        .get(tenant.as_str(), REPLAYS, metric)
         .map_or(0, |document| document.newest.version);
     router.change(by, command(tenant, version, metric, Some(order), order.began_ms)?).await?;
     router
@@ -251,29 +248,15 @@ async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
 }
 
 /// Removes the oldest finished deletions, so that there is always room for new ones.
-async fn forget_oldest(router: &ShardRouter, tenant: &Tenant) -> Result<(), String> {
-    let mut over: Vec<Order> = all(router.agreed().state(), tenant)
-        .into_iter()
-        .filter(|order| order.back.is_some() && !order.is_running())
-        // Only its order says that people of a failed request are still to be forgotten.
-        .filter(|order| order.failure.is_none() || order.people().is_empty())
-        .collect();
-    over.sort_by_key(|order| std::cmp::Reverse(order.began_ms));
-    for order in over.iter().skip(BACK_KEPT_MAX) {
-        let Some((version, _)) =
-            read(router.agreed().state(), tenant.as_str(), &order.definition.name)
-        else {
-            continue;
-        };
-        router
-            .decide(command(
-                tenant,
-                version,
-                &order.definition.name,
-                None,
-                router.clock().wall_ms(),
-            )?)
-            .await?;
+async fn forget_oldest(router: &ShardRouter) -> Result<(), String> {
+    let surplus = room::surplus(router.agreed().state());
+    for Stored { tenant, name, version, .. } in surplus {
+        match router.decide(command(&tenant, version, &name, None, router.clock().wall_ms())?).await
+        {
+            // A new order may have taken its name.
+            Err(why) if !why.contains(CONFLICT) => return Err(why),
+            _ => {}
+        }
     }
     Ok(())
 }
@@ -338,8 +321,12 @@ pub async fn update(
     of: &Order,
     change: impl Fn(&mut Order),
 ) {
-    // A failure can be ignored, because the caller will report its progress again.
-    let _ = update_as(router, None, tenant, of, change).await;
+    // The caller will report its progress again.
+    if let Err(error) = update_as(router, None, tenant, of, change).await
+        && !error.contains(CONFLICT)
+    {
+        tracing::warn!(%tenant, error, "cannot record the progress of a replay or deletion; retrying");
+    }
 }
 
 /// Like [`update`], with the author of the change for the audit log.
