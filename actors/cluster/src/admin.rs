@@ -490,6 +490,12 @@ impl Cluster {
         if !self.availability().alive.contains(&to) {
             return Err(AdminError(format!("node {} is down", self.name_of(to))));
         }
+        if self.cut_off_from_store().contains(&to) {
+            return Err(AdminError(format!(
+                "node {} cannot use the history store, so it would not lead: its /health says why",
+                self.name_of(to)
+            )));
+        }
         let mut replicas = placement.replicas.clone();
         match replicas.iter().position(|member| *member == to) {
             Some(at) => replicas.swap(0, at),

@@ -20,6 +20,8 @@ use crate::meta::group::META;
 /// With at most this many voters, the target and the old leader are a majority. In larger groups
 /// other voters have to agree as well, and must first give up their lease on the old leader.
 pub const VOTERS_WITHOUT_RELEASE_MAX: usize = 3;
+/// A follower at most this many entries behind its leader may take over.
+pub const TARGET_LAG_MAX: u64 = 256;
 /// Time for voters to release their lease on the old leader.
 const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the target, and each voter that has released its lease, start no other election. If the
@@ -134,9 +136,15 @@ impl Cluster {
     }
 
     /// The best successor for a shard that this node leads: the replica that may lead and has the
-    /// longest log.
+    /// longest log. One that is cut off from the history store comes last, unless the others lag.
     pub fn target(&self, shard: ShardId) -> Option<u64> {
-        self.target_in(&self.replica(shard)?.group())
+        let (group, cut_off) = (self.replica(shard)?.group(), self.cut_off_from_store());
+        let voters = group.voters.difference(&cut_off).copied().collect();
+        let is_near = |member: &u64| {
+            group.matched.get(member).is_some_and(|at| at + TARGET_LAG_MAX >= group.last_log_index)
+        };
+        let with_store = self.target_in(&Group { voters, ..group.clone() }).filter(is_near);
+        with_store.or_else(|| self.target_in(&group))
     }
 
     /// Returns the best successor as leader of the metadata group. Active members are preferred,

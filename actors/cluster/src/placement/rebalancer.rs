@@ -229,8 +229,9 @@ async fn step(
         }
         return;
     }
-    let placement = with_store_access(placement, cluster.inner.me, ready, &cluster.store_health());
-    let change = match next_step(&group, &placement, cluster.inner.me, ready) {
+    let (me, health) = (cluster.inner.me, cluster.store_health());
+    let placement = with_store_access(placement, me, !state.is_active(me), ready, &health);
+    let change = match next_step(&group, &placement, me, ready) {
         GroupStep::Done | GroupStep::Wait => None,
         GroupStep::FinishJointConfig(voters) | GroupStep::ChangeVoters(voters) => {
             Some((ChangeMembers::ReplaceAllVoters(voters), false))

@@ -1,6 +1,6 @@
 //! Detects a node that is cut off from the history store while others can use it, by a wrong URL,
-//! expired credentials or a lost mount. Only a shard's leader reads and uploads its files, so such
-//! a node hands its shards over. It may still win elections: counting matters more than history.
+//! expired credentials or a lost mount. A shard's leader uploads its files and answers its queries,
+//! so such a node hands its shards over. It may still win elections: counting matters more.
 //!
 //! An outage of the store must move no leadership, although nodes notice its start and its end at
 //! different times. So a node is only cut off if a peer's check succeeded *between* two of its own
@@ -16,6 +16,8 @@ use crate::Cluster;
 /// Number of checks in a row that must fail before a node is cut off. A store under stress fails
 /// single requests of any node.
 const FAILURES_MIN: u32 = 3;
+/// Number of checks in a row that must succeed before it gets its shards back.
+const SUCCESSES_MIN: u32 = 3;
 
 /// Whether a node can use the store, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -60,17 +62,23 @@ pub(crate) struct Checks {
     health: StoreHealth,
     /// The start of the last one that succeeded.
     success: Option<Duration>,
-    /// How many have failed since, and when the first of them ended.
+    /// How many have succeeded in a row.
+    successes: u32,
+    /// How many have failed in a row, and when the first of them ended.
     failures: Option<(u32, Duration)>,
 }
 
 impl Checks {
     fn record(&mut self, check: &StoreCheck, succeeded: bool, now: Duration) {
         if succeeded {
-            let success = Some(check.began);
-            *self = Self { health: StoreHealth::Working, success, failures: None };
+            (self.success, self.failures) = (Some(check.began), None);
+            self.successes = self.successes.saturating_add(1);
+            if self.health != StoreHealth::CutOff || self.successes >= SUCCESSES_MIN {
+                self.health = StoreHealth::Working;
+            }
             return;
         }
+        self.successes = 0;
         let (count, since) = self.failures.get_or_insert((0, now));
         *count = count.saturating_add(1);
         let is_cut_off = *count >= FAILURES_MIN && check.peer_success > Some(*since);
@@ -136,6 +144,17 @@ impl Cluster {
             .collect()
     }
 
+    /// Whether at least half of the members know of a store. Without that many, no file moves there.
+    pub fn has_store(&self) -> bool {
+        2 * self.store_health().len() >= self.state().present().count()
+    }
+
+    /// Whether a majority of the members can use a store.
+    pub fn has_working_store(&self) -> bool {
+        let working = self.store_health().into_values().filter(|of| *of == StoreHealth::Working);
+        2 * working.count() > self.state().present().count()
+    }
+
     /// The members that last reported that they are cut off.
     pub fn cut_off_from_store(&self) -> BTreeSet<u64> {
         let all = self.store_health().into_iter();
@@ -161,10 +180,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_keeps_failing_beside_a_working_peer_is_cut_off_until_it_succeeds() {
+    fn a_node_that_keeps_failing_beside_a_working_peer_is_cut_off_until_it_keeps_succeeding() {
         let checks =
-            [(10, 9, false), (20, 19, false), (30, 29, false), (40, 0, false), (50, 49, true)];
-        assert_eq!(health(checks), [Failing, Failing, CutOff, CutOff, Working]);
+            [1, 2, 3, 4, 5, 6, 7, 8].map(|nth| (10 * nth, 10 * nth - 1, nth == 4 || nth > 5));
+        assert_eq!(
+            health(checks),
+            [Failing, Failing, CutOff, CutOff, CutOff, CutOff, CutOff, Working]
+        );
     }
 
     #[test]

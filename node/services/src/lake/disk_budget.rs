@@ -259,7 +259,7 @@ impl DiskBudget {
         // A node that was started without `lake.url` must not delete what is there either.
         let has_store = self.has_store
             || shards.iter().any(has_stored_files)
-            || router.cluster().is_some_and(|cluster| !cluster.store_health().is_empty());
+            || router.cluster().is_some_and(|cluster| cluster.has_store());
         if over.is_none_or(|over| over == Over::Node && has_store) {
             self.is_exhausted.store(false, Ordering::Relaxed);
         }

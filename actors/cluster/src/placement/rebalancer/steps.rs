@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tallymesh_replica::raft::Group;
 
+use crate::detector::transfer::TARGET_LAG_MAX;
 use crate::meta::Placement;
 use crate::services::store_access::StoreHealth;
 
 /// A learner at most this many entries behind its leader may become a voter.
 const LEARNER_LAG_MAX: u64 = 64;
-/// A follower at most this many entries behind its leader may take over.
-const TARGET_LAG_MAX: u64 = 256;
 
 /// The next change to a group. Pure.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +31,7 @@ pub enum GroupStep {
 pub fn with_store_access(
     placement: &Placement,
     me: u64,
+    is_draining: bool,
     ready: &BTreeSet<u64>,
     health: &BTreeMap<u64, StoreHealth>,
 ) -> Placement {
@@ -44,6 +44,9 @@ pub fn with_store_access(
     } else {
         members.next().filter(|preferred| health_of(preferred) <= health_of(&me))
     };
+    // A drain must end, even if no other member has access.
+    let others = placement.replicas.iter().copied().filter(|member| ready.contains(member));
+    let first = first.or(others.min_by_key(health_of).filter(|_| is_draining));
     let mut placement = placement.clone();
     // The order of the others matters if this node has to leave the group.
     placement.replicas.sort_by_key(|member| (*member != first.unwrap_or(me), health_of(member)));
@@ -268,7 +271,7 @@ mod tests {
             let mut placement = placed(&[1, 2, 3]);
             // A member without a report stands for an older build.
             if health.contains_key(&leader) {
-                placement = with_store_access(&placement, leader, &group.voters, &health);
+                placement = with_store_access(&placement, leader, false, &group.voters, &health);
             }
             match next_step(&group, &placement, leader, &group.voters) {
                 GroupStep::Transfer(target) => leader = target,
@@ -288,6 +291,15 @@ mod tests {
         let all = [None, Some(Working), Some(Unchecked), Some(Failing), Some(CutOff)];
         for (leader, case) in (1..=3).flat_map(|leader| (0..125).map(move |case| (leader, case))) {
             settled(leader, [case % 5, case / 5 % 5, case / 25].map(|at| all[at]));
+        }
+    }
+
+    #[test]
+    fn a_draining_leader_hands_over_although_the_preferred_one_is_cut_off() {
+        let health = BTreeMap::from([(1, StoreHealth::CutOff)]);
+        for (ready, successor) in [(set(&[1, 3]), 3), (set(&[1]), 1)] {
+            let placement = with_store_access(&placed(&[1, 2, 3]), 2, true, &ready, &health);
+            assert_eq!(placement.replicas[0], successor);
         }
     }
 

@@ -87,10 +87,13 @@ fn begin_check(router: &ShardRouter, operation: Operation) -> impl FnOnce(bool) 
     }
 }
 
-/// A node without `lake.url` fails the check once its shards have files in a store.
+/// A node without `lake.url` fails the check once its shards have files in a store, or most nodes
+/// wait for it to let them upload.
 fn check_without_store(router: &ShardRouter) {
     match router.cluster() {
-        Some(cluster) if sample(router).is_empty() => cluster.clear_store_checks(),
+        Some(cluster) if sample(router).is_empty() && !cluster.has_working_store() => {
+            cluster.clear_store_checks()
+        }
         _ => begin_check(router, Operation::Read)(false),
     }
 }
@@ -116,6 +119,7 @@ impl History {
         let end_check = begin_check(router, Operation::Read);
         let verdict = self.check_store(store, router).await;
         end_check(verdict == Ok(Verdict::Usable));
+        self.peers.note_cut_off(router);
         record(&access.reading, "read", verdict.as_ref().err().cloned());
         if verdict == Ok(Verdict::Usable) {
             record(&access.fencing, "record a recovery", fence::raise(store, router).await.err());

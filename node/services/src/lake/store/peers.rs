@@ -38,6 +38,13 @@ impl StorePeers {
         self.failure.lock().clone()
     }
 
+    pub(super) fn note_cut_off(&self, router: &ShardRouter) {
+        let Some(cluster) = router.cluster() else { return };
+        let cut_off = cluster.cut_off_from_store();
+        let peers = connected_runs(cluster).into_keys().filter(|peer| cut_off.contains(peer));
+        *self.cut_off.lock() = peers.map(|peer| cluster.name_of(peer)).collect();
+    }
+
     /// Which peers are cut off from the store, as of the last check.
     pub fn warning(&self) -> Option<String> {
         let names = self.cut_off.lock().join(", ");
@@ -62,16 +69,13 @@ impl StorePeers {
         let Some(cluster) = router.cluster() else { return Ok(true) };
         // Until a node has the cluster's time, it may not have met its peers.
         let has_met = cluster.has_cluster_time();
-        let mut awaited = self.missing(store, router).await?;
+        let mut awaited = self.missing(store, cluster).await?;
         let (state, runs) = (cluster.state(), connected_runs(cluster));
-        let cut_off = cluster.cut_off_from_store();
-        let names = runs.keys().filter(|member| cut_off.contains(member));
-        *self.cut_off.lock() = names.map(|member| state.name_of(*member)).collect();
-
         // A peer that is cut off uploads nowhere, and waiting for it would fill the disks. But
         // without a majority here, it may be this node that has the wrong store.
         let sharing = runs.iter().filter(|(member, run)| self.has_found(**member, Some(run)));
         if 2 * (1 + sharing.count()) > state.present().count() {
+            let cut_off = cluster.cut_off_from_store();
             awaited.retain(|member| !cut_off.contains(member));
         }
         *self.failure.lock() = self.overdue(&awaited, now_ms).map(|member| {
@@ -89,16 +93,8 @@ impl StorePeers {
 
     /// The other members that have never signed this store, or are connected and have not signed it
     /// since their start.
-    ///
-    /// # Errors
-    /// The store cannot be read.
-    pub(super) async fn missing(
-        &self,
-        store: &Store,
-        router: &ShardRouter,
-    ) -> Result<BTreeSet<u64>, String> {
+    async fn missing(&self, store: &Store, cluster: &Cluster) -> Result<BTreeSet<u64>, String> {
         let mut missing = BTreeSet::new();
-        let Some(cluster) = router.cluster() else { return Ok(missing) };
         let mut runs = connected_runs(cluster);
         for member in other_members(cluster) {
             let run = runs.remove(&member);
@@ -130,6 +126,16 @@ impl StorePeers {
         *since = awaited.iter().map(|of| (*of, *since.get(of).unwrap_or(&now_ms))).collect();
         awaited.iter().copied().find(|of| now_ms.saturating_sub(since[of]) >= SIGN_TIME_MAX_MS)
     }
+}
+
+/// Whether each of the other members has signed this store at some time.
+pub(super) async fn have_signed(store: &Store, router: &ShardRouter) -> Result<bool, String> {
+    for member in router.cluster().map(other_members).unwrap_or_default() {
+        if store.signed_by(member).await?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn other_members(cluster: &Cluster) -> BTreeSet<u64> {

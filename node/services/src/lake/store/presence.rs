@@ -14,7 +14,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
 
 use super::client::Store;
-use super::fence;
+use super::{fence, peers};
 use crate::lake::History;
 
 /// Maximum number of files that are looked for.
@@ -142,7 +142,7 @@ impl History {
             Some(store) if store.is_bucket() => true,
             // The directory may have files of shards that have moved to other nodes.
             Some(store) if is_me => {
-                self.peers.missing(store, router).await?.is_empty()
+                peers::have_signed(store, router).await?
                     || store.list_where(&|_, _, _| true, 1).await?.is_empty()
             }
             Some(store) => {

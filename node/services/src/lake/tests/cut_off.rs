@@ -40,12 +40,31 @@ async fn uploads(node: &Node, now_ms: i64) -> bool {
     node.history.store_one_file(&node.router, SHARD, now_ms).await.expect("the store works")
 }
 
+async fn until_uploaded(nodes: &[Node], leader: &Node) {
+    until("an upload", async || {
+        let has_uploaded = uploads(leader, 0).await;
+        check_all(nodes).await;
+        has_uploaded
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_was_forgotten_when_the_store_was_added_holds_up_no_uploads() {
+    let store = tempfile::tempdir().expect("a directory");
+    let mut nodes = Node::trio(store.path()).await;
+    nodes[2].history = nodes[2].reopen(Path::new(""));
+    add_file(leader(&nodes, &nodes[..1]).await, 0).await;
+    until_uploaded(&nodes, &nodes[0]).await;
+    Node::stop_all(&nodes).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_the_store_hands_over_its_shards_and_holds_up_no_uploads() {
     let [store, typo] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let mut nodes = Node::trio(store.path()).await;
     add_file(leader(&nodes, &nodes[..1]).await, 0).await;
-    until("the first upload", async || uploads(&nodes[0], 0).await).await;
+    until_uploaded(&nodes, &nodes[0]).await;
     let cluster = nodes[0].router.cluster().expect("is a member").clone();
     let run = store.path().join(nodes[0].router.cluster_id()).join("_runs");
     let run = run.join(format!("{:016x}", cluster.me()));
@@ -59,9 +78,10 @@ async fn a_node_without_the_store_hands_over_its_shards_and_holds_up_no_uploads(
         }
         let successor = leader(&nodes, &nodes[1..]).await;
         add_file(successor, number).await;
-        until("an upload", async || uploads(successor, 0).await).await;
+        until_uploaded(&nodes, successor).await;
         let named = format!("{} cannot use", cluster.name_of(cluster.me()));
         assert!(successor.history.status().warnings.concat().contains(&named) && !has_duties());
+        assert!(cluster.plan_move(0, cluster.me()).is_err());
 
         nodes[0].history = nodes[0].reopen(store.path());
         leader(&nodes, &nodes[..1]).await;
