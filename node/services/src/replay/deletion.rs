@@ -37,6 +37,9 @@ const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(2);
 const NAMES_BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 4 * 3;
 /// Size of the JSON around each name in an order.
 const NAME_OVERHEAD_BYTES: usize = 50;
+/// Maximum number of metrics that an order names because they once counted its events. Thousands
+/// may have been removed, and their names must not make it too large to store.
+const FORMER_METRICS_MAX: usize = 256;
 
 /// Number of events by day (its start, UTC milliseconds) and event name.
 pub type ByDay = BTreeMap<(i64, String), u64>;
@@ -305,21 +308,21 @@ pub async fn plan(
     let all: Vec<_> = set.iter().chain(set.ready_made()).filter(counts).collect();
     let (mut stays, mut defined) = (Vec::new(), Vec::new());
     let until = Instant::now() + COUNT_TIME_MAX;
-    for known in all {
+    for &known in &all {
         // Recomputing would erase what an earlier definition has counted, which nobody asked for.
         let must_stay = known.definition.uses_profiles()
             || has_earlier_counts(router, tenant, known, &touched, until).await?;
         if must_stay { &mut stays } else { &mut defined }.push(&known.definition);
     }
-    let agreed = router.agreed();
+    let mut stays = Vec::from_iter(stays.iter().map(|known| known.name.clone()));
+    // Removed metrics are only named. Recomputing one would add the events that came after its
+    // removal, with the very values that it may have been removed for.
     let counted =
         |earlier: &MetricDefinition| earlier.event.iter().any(|name| plain.contains(name));
-    let has_counted = |now: &&MetricDefinition| {
-        let until_ms = agreed.state().past_of(tenant, &now.name).replaced_ms(counted);
-        until_ms.is_some_and(|at_ms| *first < at_ms.saturating_add(ahead_ms(router)))
-    };
-    let others = set.iter().filter(|known| !counts(known)).map(|known| &known.definition);
-    stays.extend(others.filter(has_counted));
+    let arrived_from_ms = first.saturating_sub(ahead_ms(router));
+    let mut former = router.agreed().state().replaced_after(tenant, arrived_from_ms, counted);
+    former.retain(|name| all.iter().all(|known| known.definition.name != *name));
+    stays.extend(former.into_iter().take(FORMER_METRICS_MAX));
     let names: BTreeSet<String> = plain
         .iter()
         .cloned()
@@ -349,7 +352,7 @@ pub async fn plan(
         events: by_day.values().sum(),
         metrics: metrics.collect(),
         definitions: set.iter().map(|known| known.definition.clone()).collect(),
-        stays: stays.iter().map(|known| known.name.clone()).collect(),
+        stays,
         people: Vec::new(),
     };
     Ok(Plan {

@@ -153,6 +153,24 @@ impl MetaState {
         all.0.get(tenant).and_then(|metrics| metrics.get(metric)).cloned().unwrap_or_default()
     }
 
+    /// The metrics, also removed ones, that had a matching definition after `after_ms` and have
+    /// lost it since, latest first. An unknown definition may have matched.
+    pub fn replaced_after(
+        &self,
+        tenant: &Tenant,
+        after_ms: i64,
+        matches: impl Fn(&MetricDefinition) -> bool,
+    ) -> Vec<String> {
+        let all = self.earlier_definitions();
+        let metrics = all.0.get(tenant).into_iter().flatten();
+        let mut found: Vec<_> = metrics
+            .map(|(name, past)| (past.replaced_ms(&matches), name))
+            .filter(|(until_ms, _)| *until_ms > Some(after_ms))
+            .collect();
+        found.sort_unstable();
+        found.into_iter().rev().map(|(_, name)| name.clone()).collect()
+    }
+
     fn earlier_definitions(&self) -> Arc<EarlierDefinitions> {
         self.earlier.clone().unwrap_or_else(|| EarlierDefinitions::from_audit(&self.audit).into())
     }

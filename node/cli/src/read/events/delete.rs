@@ -194,8 +194,10 @@ fn describe(deletion: &Value) -> String {
         deletion["stays"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if !stays.is_empty() {
         out += &format!(
-            "Except from {}: these count by profiles, or hold counts of an earlier definition. For \
-             the latter, `tallymesh replay` counts everything by the present one.\n",
+            "Except from {}: these count by profiles, or were changed or removed, and may keep the \
+             counts with the values of their dimensions. After the deletion, `tallymesh replay \
+             --metric NAME --from FIRST_DAY` replaces the counts of a changed metric. For a \
+             removed one, define its name again without dimensions, replay it, and remove it.\n",
             stays.join(", ")
         );
     }

@@ -110,6 +110,19 @@ async fn a_metric_that_no_longer_counts_the_name_is_said_to_keep_its_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removed_metric_is_named_if_it_counted_the_events() {
+    for (name, stays) in [("buy", json!(["m"])), ("view", json!([]))] {
+        let node = TestNode::start().await;
+        define(&node, name, &[]).await;
+        send(&node, Some("oops"), &event(&node, "buy", "a")).await;
+        remove(&node).await;
+        let dry_run = json!({"import": "oops", "dry_run": true});
+        assert_eq!(node.post_json("/v1/events/delete", &dry_run).await.body["stays"], stays);
+        assert_eq!(delete(&node).await["stays"], stays);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_was_dated_ahead_keeps_a_property_that_its_metric_gained_later() {
     let clock = ForwardClock::new();
     let node =
