@@ -27,7 +27,7 @@ use crate::lake::repair::{GiveUp, RepairOutcome};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
-use crate::replay::order::{self, EventDeletion, FileWait, Order, Stage};
+use crate::replay::order::{self, EventDeletion, FileWait, ForgottenPerson, Order, Stage};
 use crate::replay::unreadable_files;
 use crate::{App, AppState, HttpProblem, json_body};
 
@@ -39,6 +39,8 @@ pub fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(give_up))
 }
 
+/// Maximum length of the name of a deletion.
+const NAME_CHARS_MAX: usize = 120;
 const KEEPS: &str = "What was counted stays, with the values of dimensions. Sets of users keep a \
                      number for each, which leads to nobody without the secret of this tenant.";
 const EXPORTED: &str = " Their events in ClickHouse are deleted separately, however old; \
@@ -265,20 +267,7 @@ fn which(
         .field("from")
         .limit(DAYS_MAX));
     }
-    let said = [
-        ("import", &asked.import),
-        ("event", &asked.event),
-        ("from", &asked.from),
-        ("to", &asked.to),
-    ];
-    let said =
-        said.into_iter().filter_map(|(name, text)| Some(format!("{name} {}", text.as_deref()?)));
-    let name: String = ["events taken back:".to_owned()]
-        .into_iter()
-        .chain(said)
-        .chain(asked.filter.iter().cloned())
-        .collect::<Vec<_>>()
-        .join(" ");
+    let name = name_of(app, caller, asked, &filters[..asked.filter.len()])?;
     let which = ShardEventsQuery {
         tenant: caller.tenant.as_str().to_owned(),
         names: asked.event.clone().map(|name| [name].into()),
@@ -289,7 +278,40 @@ fn which(
         before: Place { time_ms: to_ms, shard: 0, number: 0 },
         limit: 0,
     };
-    Ok((which, name.chars().filter(|letter| !letter.is_control()).take(120).collect()))
+    Ok((which, name))
+}
+
+/// Names a deletion. The values of `filters` may be the very data that has to go, and the audit log
+/// cannot be edited. So a number stands for them, which keeps different requests apart.
+fn name_of(
+    app: &App,
+    caller: &Caller,
+    asked: &DeletionRequest,
+    filters: &[Filter],
+) -> Result<String, Problem> {
+    let said = [
+        ("import", &asked.import),
+        ("event", &asked.event),
+        ("from", &asked.from),
+        ("to", &asked.to),
+    ];
+    let said =
+        said.into_iter().filter_map(|(name, text)| Some(format!("{name} {}", text.as_deref()?)));
+    let words: Vec<String> = std::iter::once("events taken back:".to_owned())
+        .chain(said)
+        .chain(filters.iter().map(|filter| format!("by {}", filter.dimension)))
+        .collect();
+    let mut number = String::new();
+    if !filters.is_empty() {
+        let gone = || Problem::new(ErrorCode::Forbidden, "this tenant no longer exists");
+        let identities = app.router.agreed().identities(&caller.tenant).ok_or_else(gone)?;
+        // As for people, it depends on the tenant's secret, so that nobody can try out values.
+        let hidden = ForgottenPerson::new(&asked.filter.join("\n"), &identities);
+        number = format!(" ({})", hidden.number());
+    }
+    let text = words.join(" ");
+    let letters = text.chars().filter(|letter| !letter.is_control());
+    Ok(letters.take(NAME_CHARS_MAX - number.len()).chain(number.chars()).collect())
 }
 
 fn all_can(app: &App) -> Result<(), Problem> {

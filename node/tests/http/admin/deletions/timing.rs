@@ -186,3 +186,18 @@ async fn a_waiting_deletion_fails_only_if_a_metric_with_its_events_changes() {
     let replayed = [new, ("/v1/replays", json!({"metric": "new"}))];
     assert!(failure_after(&replayed).await.is_some_and(|why| why.contains("`new`")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deletions_are_told_apart_without_the_values_of_their_filters() {
+    let node = TestNode::start().await;
+    for mail in ["ada@example.com", "bob@example.com"] {
+        send(&node, Some("oops"), &json!([{"event": "buy", "mail": mail}])).await;
+        let asked = json!({"import": "oops", "filter": [format!("mail:{mail}")]});
+        assert_eq!(node.take_back("/v1/events/delete", asked).await["events"], 1);
+    }
+    for path in ["/v1/audit-log", "/v1/events/deletions"] {
+        let text = node.text(path).await;
+        assert!(!text.contains("example.com"), "{text}");
+        assert_eq!(text.matches("import oops by mail").count(), 2, "{text}");
+    }
+}
