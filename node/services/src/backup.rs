@@ -3,6 +3,7 @@
 //! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
 //! configured place beforehand.
 
+pub mod hold;
 mod keep;
 pub mod manifest;
 #[cfg_attr(not(feature = "lake"), path = "backup/without_place.rs")]
@@ -22,7 +23,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, oneshot};
@@ -48,8 +48,8 @@ const FIRST_WITHIN: Duration = Duration::from_secs(600);
 const SCHEDULE_HINT: &str = "check that every node has the same `[backup]` settings";
 /// Pause after a failed scheduled backup.
 const RETRY_MS: i64 = 600_000;
-/// Maximum time for which a backup keeps journey rows from moving between shards, in milliseconds.
-const ROWS_HELD_MS: u32 = 600_000;
+/// How long a node that stops tries to release journey rows. It tries again at its next start.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Name of the task for which one node is chosen to make the scheduled backups.
 const DUTY: &str = "backups";
 
@@ -209,18 +209,18 @@ impl Backups {
     pub async fn run(self: Arc<Self>, mut context: Context) {
         let _probe = AbortOnDropHandle::new(tokio::spawn(self.clone().probe_until_usable()));
         self.jobs.lock().forget_interrupted();
-        if self.record().running.is_some_and(|running| running.node == self.node) {
-            let told = record::end(
-                &self.router,
-                &self.node,
-                self.router.clock().wall_ms(),
-                Err("its node stopped before the backup was complete"),
-            );
-            if let Some(Err(why)) = context.wait(told).await {
-                tracing::warn!(error = why, "cannot record that a backup was interrupted");
-            }
-        }
+        let mut is_interrupted = hold::is_owner(&self.router, &self.node);
         loop {
+            // This may take several attempts, because shards have no leaders right after a start.
+            if is_interrupted {
+                match context.wait(hold::end_interrupted(&self.router, &self.node)).await {
+                    Some(Ok(())) => is_interrupted = false,
+                    Some(Err(why)) => {
+                        tracing::warn!(error = why, "cannot end an interrupted backup yet")
+                    }
+                    None => return,
+                }
+            }
             if context.wait(tokio::time::timeout(LOOK_EVERY, self.wake.notified())).await.is_none()
             {
                 return;
@@ -255,10 +255,14 @@ impl Backups {
                     made = self.carry_out(&order, began_ms, &progress) => made,
                     Ok(()) = cancelled => Err("it was cancelled".to_owned()),
                 };
-                self.release_rows().await;
+                hold::release(&self.router, &self.node).await;
                 made
             };
-            let Some(made) = context.wait(work).await else { return };
+            let Some(made) = context.wait(work).await else {
+                let release = hold::release(&self.router, &self.node);
+                let _ = tokio::time::timeout(RELEASE_TIME_MAX, release).await;
+                return;
+            };
             let (made, removed, mut warning) = match made {
                 Ok((made, removed, warning)) => (Ok(made), removed, warning),
                 Err(why) => (Err(why), 0, None),
@@ -311,29 +315,12 @@ impl Backups {
         !has_rest && record.last.is_none_or(|last| !lasts(last.made_ms, every_ms))
     }
 
-    /// Makes this the cluster's only running backup, and then holds the journey rows. A shard does
-    /// not know whose hold it has, so only the node that the record names may set or end it.
+    /// Makes this the cluster's only running backup, and then holds the journey rows.
     async fn claim(&self, began_ms: i64) -> Result<(), String> {
         self.history.check_fence()?;
         record::begin(&self.router, &self.node, began_ms).await?;
-        self.hold_rows(ROWS_HELD_MS).await;
+        hold::set(&self.router, &self.node).await;
         Ok(())
-    }
-
-    /// Ends this node's hold. It has none after a dry run, or once another node has taken over.
-    async fn release_rows(&self) {
-        if self.record().running.is_none_or(|running| running.node != self.node) {
-            return;
-        }
-        self.hold_rows(0).await;
-    }
-
-    /// Keeps journey rows from moving between shards, so that the snapshots have each of them
-    /// exactly once. A shard that misses this message notices any loss after a restore.
-    async fn hold_rows(&self, for_ms: u32) {
-        if let Err(why) = self.router.tell_about_rows(Message::Hold { for_ms }).await {
-            tracing::info!(why, "a shard was not told to hold or release its journey rows");
-        }
     }
 
     /// Returns the id of the newest backup in a place, if it is newer than any that this cluster

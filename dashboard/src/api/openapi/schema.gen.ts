@@ -3643,7 +3643,7 @@ export interface components {
              * @description Total number of events to read.
              */
             to_read: number;
-            /** @description Why it is blocked: a file cannot be read. Null if it is not blocked. */
+            /** @description Why it is blocked: a file cannot be read, or a backup runs. Null if it is not blocked. */
             waits: string | null;
         };
         /** @description Which events to delete. An event must match all of the given fields. */

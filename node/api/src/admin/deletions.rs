@@ -22,6 +22,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::cluster::lost_files::repair_file;
+use crate::backup::hold;
 use crate::caller::Caller;
 use crate::lake::repair::{GiveUp, RepairOutcome};
 use crate::metrics::{Exposition, Kind};
@@ -107,7 +108,7 @@ struct Deletion {
     /// Why it failed. Null if it has not.
     #[schema(required)]
     failure: Option<String>,
-    /// Why it is blocked: a file cannot be read. Null if it is not blocked.
+    /// Why it is blocked: a file cannot be read, or a backup runs. Null if it is not blocked.
     #[schema(required)]
     waits: Option<String>,
 }
@@ -193,7 +194,11 @@ impl Deletion {
             began: rfc3339(order.began_ms),
             ended: order.ended_ms.map(rfc3339),
             failure: order.failure.clone(),
-            waits: order.waits.as_ref().map(FileWait::message),
+            waits: order
+                .waits
+                .as_ref()
+                .map(FileWait::message)
+                .or_else(|| hold::waits(&app.router, order)),
         })
     }
 }

@@ -2,6 +2,7 @@
 //! rows are switched on later, are deleted, or find no room.
 
 use serde_json::{Value, json};
+use tallymesh_node::backup::record;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
@@ -11,7 +12,7 @@ use tallymesh_storage::clock::Clock;
 
 use super::{people, send};
 use crate::http::backups::{at, back_up, bring};
-use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
+use crate::http::harness::{ForwardClock, TestNode, answer, in_time, pause};
 
 const ROWS: &str = "tallymesh_shard_journey_rows";
 const WAITING: &str = "tallymesh_shard_journey_rows_waiting";
@@ -295,4 +296,28 @@ async fn a_login_before_or_after_the_range_says_whose_device_it_is() {
         node.restart_with(|config| config.query.login_reach = Period::days(days)).await;
         assert_eq!(people(&node.get(&format!("/v1/funnel?{funnel}")).await.body), [3, converted]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_says_that_it_waits_for_a_backup_and_ends_once_that_is_interrupted() {
+    let mut node = TestNode::start_with(prompt).await;
+    let app = node.node().app();
+    visit(&node, "early", app.now_ms() - DAY_MS).await;
+    delivered(&node, VISIT_EVENTS).await;
+    // Stands for a backup whose node is killed while it saves the shards.
+    record::begin(&app.router, &app.config.node.name, app.now_ms()).await.expect("recorded");
+    app.router.tell_about_rows(Message::Hold { for_ms: 600_000 }).await.expect("all shards hold");
+    assert!(answer(node.request(reqwest::Method::DELETE, "/v1/users/early-2")).await.is_ok());
+    let until = async |node: &TestNode, field: &str, text: &str| {
+        loop {
+            let deletions = node.get("/v1/events/deletions").await.body;
+            if deletions["data"][0][field].to_string().contains(text) {
+                break;
+            }
+            pause().await;
+        }
+    };
+    in_time("the reason", until(&node, "waits", "waits for the backup")).await;
+    node.restart_with(|_| {}).await;
+    in_time("the end of the deletion", until(&node, "state", "done")).await;
 }
