@@ -11,6 +11,7 @@ pub mod place;
 mod probe;
 pub mod record;
 pub mod restore;
+pub mod rounds;
 pub mod seal;
 pub mod vault;
 pub mod writer;
@@ -32,10 +33,10 @@ use crate::config;
 use crate::config::backup::{as_path, check_url};
 use crate::lake::History;
 use crate::node::pause;
-use crate::replay::order;
 use manifest::Manifest;
 use place::Place;
 use record::{Made, Record};
+use rounds::{Round, Rounds};
 use seal::Seal;
 use vault::Vault;
 use writer::{BackupWriter, Progress, Taken, take_all};
@@ -315,12 +316,10 @@ impl Backups {
         !has_rest && record.last.is_none_or(|last| !lasts(last.made_ms, every_ms))
     }
 
-    /// Makes this the cluster's only running backup, and then holds the journey rows.
+    /// Makes this the cluster's only running backup.
     async fn claim(&self, began_ms: i64) -> Result<(), String> {
         self.history.check_fence()?;
-        record::begin(&self.router, &self.node, began_ms).await?;
-        hold::set(&self.router, &self.node).await;
-        Ok(())
+        record::begin(&self.router, &self.node, began_ms).await
     }
 
     /// Returns the id of the newest backup in a place, if it is newer than any that this cluster
@@ -387,10 +386,7 @@ impl Backups {
         let is_encrypted = seal.is_some();
         let vault = Vault::new(&place, self.router.cluster_id()).with_key(seal);
         let _reading = self.history.reading();
-        let ended_orders = order::ended_lately(self.router.agreed().state(), began_ms);
-        let taken = take_all(&self.router).await?;
-        let events: u64 = taken.iter().map(|(_, contents)| contents.events).sum();
-        let made = |id: String, bytes: u64, new_bytes: u64| Made {
+        let made = |id: String, events: u64, bytes: u64, new_bytes: u64| Made {
             id,
             made_ms: began_ms,
             took_ms: clock.monotonic().saturating_sub(began).as_millis() as u64,
@@ -404,25 +400,20 @@ impl Backups {
             prune_warning: None,
         };
         if order.dry_run {
+            let taken = take_all(&self.router).await?;
+            let events: u64 = taken.iter().map(|(_, contents)| contents.events).sum();
             let (bytes, new_bytes) =
                 BackupWriter::new(&self.router, &self.history, &vault, progress)
                     .await?
                     .sizes(&taken);
-            return Ok((made(String::new(), bytes, new_bytes), 0, None));
+            return Ok((made(String::new(), events, bytes, new_bytes), 0, None));
         }
-        record::note_snapshots(&self.router, &self.node, began_ms).await?;
-        // The metadata must be newer than all shards: a shard that uses a metric definition which
-        // its cluster does not know refuses events. But it must not be much newer, or it would
-        // tell of replays that the shards have not seen.
-        let state = self.router.agreed().state().clone();
-        let foreign = self.foreign(&vault, &taken).await?;
+        let rounds = Rounds { router: &self.router, node: &self.node, began_ms };
+        let first = rounds.first().await?;
+        let foreign = self.foreign(&vault, &first.shards).await?;
         let writer = BackupWriter::new(&self.router, &self.history, &vault, progress).await?;
         let writer = writer.allowing_missing(order.allow_missing);
-        progress.total.store(writer.sizes(&taken).0.max(1), Ordering::Relaxed);
-        let mut shards = Vec::with_capacity(taken.len());
-        for shard in taken {
-            shards.push(writer.copy(shard).await?);
-        }
+        let Round { shards, state, ended_orders } = rounds.copy(&writer, first).await?;
         let others = vault.backups().await?;
         let mut ids = (began_ms / 1_000..).map(|second| rfc3339(second * 1_000).replace(':', "-"));
         // If the id is taken, use the next free second. Only tests or scripts make several backups
@@ -482,10 +473,9 @@ impl Backups {
         };
         Ok((
             Made {
-                events: manifest.events(),
                 missing_files: manifest.missing().count() as u64,
                 prune_warning: warning.clone(),
-                ..made(manifest.id.clone(), manifest.bytes(), manifest.new_bytes)
+                ..made(manifest.id.clone(), manifest.events(), manifest.bytes(), manifest.new_bytes)
             },
             removed,
             warning,

@@ -47,7 +47,7 @@ pub fn waits(router: &ShardRouter, deletion: &Order) -> Option<String> {
     if !is_ending || agreed.settings().journeys.is_none() {
         return None;
     }
-    let backup = Record::of(agreed.state()).running.filter(|backup| !backup.ends)?;
+    let backup = Record::of(agreed.state()).running.filter(|backup| !backup.has_snapshots)?;
     Some(format!("waits for the backup on node {} to release the journey rows", backup.node))
 }
 

@@ -41,7 +41,7 @@ pub struct Made {
 pub struct Running {
     pub node: String,
     pub began_ms: i64,
-    /// Whether all shards have been saved.
+    /// Whether all shards have been saved. Until then, journey rows are held.
     #[serde(default)]
     pub has_snapshots: bool,
     /// Whether everything has been copied and the backup is about to become valid.
@@ -161,14 +161,19 @@ pub async fn begin(router: &ShardRouter, node: &str, began_ms: i64) -> Result<()
     .await
 }
 
-/// Records that all shards have been saved. Afterwards, this node's metadata is at least as new as
-/// any of the snapshots.
+/// Records whether all shards have been saved. Afterwards, this node's metadata is at least as new
+/// as any of the snapshots.
 ///
 /// # Errors
 /// As for [`confirm`].
-pub async fn note_snapshots(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
+pub async fn note_snapshots(
+    router: &ShardRouter,
+    node: &str,
+    began_ms: i64,
+    has_snapshots: bool,
+) -> Result<(), String> {
     change(router, |mut record| {
-        record.own(node, began_ms)?.has_snapshots = true;
+        record.own(node, began_ms)?.has_snapshots = has_snapshots;
         Ok(record)
     })
     .await

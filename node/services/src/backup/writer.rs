@@ -39,7 +39,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 pub struct Progress {
     pub total: AtomicU64,
     pub done: AtomicU64,
-    /// How many of the `done` bytes were not already stored.
+    /// How many bytes were not already stored, in all rounds together.
     pub new: AtomicU64,
 }
 
@@ -74,8 +74,8 @@ pub struct BackupWriter<'a> {
     history: &'a History,
     vault: &'a Vault<'a>,
     progress: &'a Progress,
-    /// Files of the previous backup, by shard. File names are never reused.
-    known: HashMap<(u16, FileRef), Vec<Piece>>,
+    /// Files of the previous backup and of this one, by shard. File names are never reused.
+    known: Mutex<HashMap<(u16, FileRef), Vec<Piece>>>,
     /// Files that came from the history store, by their name there: those of the previous backup,
     /// and those that this one has copied, so that another attempt need not read them again.
     stored: Mutex<HashMap<String, SavedFile>>,
@@ -84,6 +84,8 @@ pub struct BackupWriter<'a> {
     /// History files that the previous backup lacks. Somebody has accepted their loss, so it does
     /// not stop later backups, such as scheduled ones.
     lacked: HashSet<String>,
+    /// History files that earlier attempts did not find.
+    lost: Mutex<HashSet<String>>,
     /// Whether the backup may lack other lost files, too.
     allows_missing: bool,
 }
@@ -141,8 +143,18 @@ impl<'a> BackupWriter<'a> {
                 ),
             }
         }
-        let (stored, allows_missing) = (Mutex::new(stored), false);
-        Ok(Self { router, history, vault, progress, known, stored, there, lacked, allows_missing })
+        Ok(Self {
+            router,
+            history,
+            vault,
+            progress,
+            known: Mutex::new(known),
+            stored: Mutex::new(stored),
+            there,
+            lacked,
+            lost: Mutex::default(),
+            allows_missing: false,
+        })
     }
 
     /// Sets whether the backup goes on without files that the history store has lost.
@@ -156,8 +168,9 @@ impl<'a> BackupWriter<'a> {
         pieces.iter().all(|piece| there.contains(&piece.0))
     }
 
-    fn known(&self, shard: ShardId, file: &FileRef) -> Option<&Vec<Piece>> {
-        self.known.get(&(shard.0, file.clone())).filter(|pieces| self.is_there(pieces))
+    fn known(&self, shard: ShardId, file: &FileRef) -> Option<Vec<Piece>> {
+        let pieces = self.known.lock().get(&(shard.0, file.clone())).cloned();
+        pieces.filter(|pieces| self.is_there(pieces))
     }
 
     fn known_stored(&self, file: &HistoryFile) -> Option<SavedFile> {
@@ -187,12 +200,19 @@ impl<'a> BackupWriter<'a> {
         })
     }
 
-    /// Copies a shard. If a file disappears meanwhile, takes a new snapshot of the shard.
+    /// Starts the progress over for these snapshots.
+    pub(super) fn begin_round(&self, all: &[Taken]) {
+        self.progress.done.store(0, Ordering::Relaxed);
+        self.progress.total.store(self.sizes(all).0.max(1), Ordering::Relaxed);
+    }
+
+    /// Copies a shard. If a file disappears meanwhile, takes a new snapshot of the shard, which may
+    /// not fit those of the others: see [`super::rounds`].
     pub async fn copy(&self, (mut taken, mut contents): Taken) -> Result<SavedShard, String> {
-        let (mut tries, mut lost) = (Tries::default(), HashSet::new());
+        let mut tries = Tries::default();
         loop {
             let copied = self.copied(&contents);
-            match self.copy_once(&taken, &contents, &mut lost).await {
+            match self.copy_once(&taken, &contents).await {
                 Ok(saved) => return Ok(saved),
                 Err(CopyError::Place(why)) => return Err(why),
                 Err(CopyError::Shard(why)) => {
@@ -214,12 +234,10 @@ impl<'a> BackupWriter<'a> {
         }
     }
 
-    /// `lost` has the history files that earlier attempts did not find.
     async fn copy_once(
         &self,
         taken: &CapturedShard,
         contents: &SnapshotContents,
-        lost: &mut HashSet<String>,
     ) -> Result<SavedShard, CopyError> {
         let manifest = self.put_all(taken.manifest.clone()).await?;
         let mut files: Vec<&FileRef> = contents.files.iter().collect();
@@ -239,7 +257,7 @@ impl<'a> BackupWriter<'a> {
                 Err(why) => {
                     // A file may be gone because the shard has replaced it. It is only lost if a
                     // later snapshot still refers to it.
-                    let is_lost = !lost.insert(file.name.clone());
+                    let is_lost = !self.lost.lock().insert(file.name.clone());
                     if (is_lost && self.allows_missing) || self.lacked.contains(&file.name) {
                         missing.push(file.name.clone());
                     } else {
@@ -265,7 +283,7 @@ impl<'a> BackupWriter<'a> {
     ) -> Result<SavedFile, CopyError> {
         if let Some(pieces) = self.known(taken.shard, file) {
             self.progress.done.fetch_add(file.bytes, Ordering::Relaxed);
-            return Ok(SavedFile { file: file.clone(), pieces: pieces.clone(), stored: None });
+            return Ok(SavedFile { file: file.clone(), pieces, stored: None });
         }
         let (mut pieces, mut crc32, mut offset) = (Vec::new(), crc32fast::Hasher::new(), 0);
         while offset < file.bytes {
@@ -285,6 +303,7 @@ impl<'a> BackupWriter<'a> {
                 file.name
             )));
         }
+        self.known.lock().insert((taken.shard.0, file.clone()), pieces.clone());
         Ok(SavedFile { file: file.clone(), pieces, stored: None })
     }
 

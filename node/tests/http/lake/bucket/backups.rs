@@ -10,9 +10,11 @@ use axum::http::{StatusCode, Uri};
 use serde_json::{Value, json};
 use tallymesh_node::backup::manifest::Manifest;
 use tallymesh_node::backup::place::Place;
+use tallymesh_node::backup::record;
 use tallymesh_node::backup::restore::check;
+use tallymesh_node::backup::rounds::Rounds;
 use tallymesh_node::backup::vault::{Vault, list};
-use tallymesh_node::backup::writer::{BackupWriter, Progress, take_all};
+use tallymesh_node::backup::writer::{BackupWriter, Progress};
 use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
@@ -154,22 +156,28 @@ async fn a_backup_lacks_a_lost_file_only_if_that_is_allowed_and_the_gap_is_resto
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_its_shard_drops_during_a_backup_is_not_missing() {
+async fn a_file_that_its_shard_drops_during_a_backup_is_not_missing_and_all_is_saved_again() {
     let lake = tempfile::tempdir().expect("a directory");
     let mut node = two_files(text(lake.path())).await;
     let path = lose_january(lake.path());
     node.restart_with(|_| {}).await;
     let app = node.node().app();
     let (router, history) = (&app.router, app.tables.history());
-    let taken = take_all(router).await.expect("saves").swap_remove(0);
+    let rounds = Rounds { router, node: "by-hand", began_ms: app.now_ms() };
+    record::begin(router, rounds.node, rounds.began_ms).await.expect("recorded");
+    let first = rounds.first().await.expect("saves");
+    let metric = json!({"name": "by_plan", "event": ["buy"], "dimensions": ["plan"]});
+    assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
+    assert_ne!(first.state.settings, router.agreed().state().settings);
     let name = path.strip_prefix(lake.path().join(router.cluster_id())).expect("is in it");
     history.give_up(router, ShardId(0), &text(name)).await.expect("is dropped");
 
     let place = Place::open(&text(&node.dir().join("backups"))).expect("opens");
     let (vault, progress) = (Vault::new(&place, router.cluster_id()), Progress::default());
     let writer = BackupWriter::new(router, history, &vault, &progress).await.expect("begins");
-    let saved = writer.allowing_missing(true).copy(taken).await.expect("copies");
-    assert!(saved.missing.is_empty(), "{:?}", saved.missing);
+    let saved = rounds.copy(&writer.allowing_missing(true), first).await.expect("copies");
+    assert!(saved.shards[0].missing.is_empty(), "{:?}", saved.shards[0].missing);
+    assert_eq!(saved.state.settings, router.agreed().state().settings, "it knows the metric");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 
 use serde_json::{Value, json};
 use tallymesh_node::backup::record;
+use tallymesh_node::backup::rounds::Rounds;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
@@ -320,4 +321,15 @@ async fn a_deletion_says_that_it_waits_for_a_backup_and_ends_once_that_is_interr
     in_time("the reason", until(&node, "waits", "waits for the backup")).await;
     node.restart_with(|_| {}).await;
     in_time("the end of the deletion", until(&node, "state", "done")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_move_while_a_backup_is_copied() {
+    let node = TestNode::start_with(prompt).await;
+    let app = node.node().app();
+    let rounds = Rounds { router: &app.router, node: "by-hand", began_ms: app.now_ms() };
+    record::begin(rounds.router, rounds.node, rounds.began_ms).await.expect("recorded");
+    let _uncopied = rounds.first().await.expect("saves");
+    visit(&node, "meanwhile", app.now_ms() - DAY_MS).await;
+    delivered(&node, VISIT_EVENTS).await;
 }
