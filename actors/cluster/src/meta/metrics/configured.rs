@@ -1,7 +1,7 @@
 //! Adds the metrics from a node's configuration file to those that the cluster defines. A metric
 //! that the cluster already has keeps its definition.
 
-use tallymesh_protocol::definition::MetricDefinition;
+use tallymesh_protocol::definition::{DEFAULT_URL, MetricDefinition};
 use tallymesh_protocol::tenant::Tenant;
 
 use crate::meta::MetaState;
@@ -23,9 +23,9 @@ pub fn with_configured(
     {
         tracing::warn!(
             metric = changed.name,
-            command = %changed.curl(),
+            command = %command_for(changed),
             "skipped a metric of [[metrics]] that the cluster defines differently; to use the \
-             definition of the file, run the command"
+             definition of the file, run the command with the address of any node in TALLYMESH_URL"
         );
     }
     let mut new: Vec<MetricDefinition> =
@@ -45,4 +45,22 @@ pub fn with_configured(
         );
     }
     if new.is_empty() { None } else { Some(there.iter().cloned().chain(new).collect()) }
+}
+
+/// The command that defines a metric. The node's HTTP address is not known here, and another
+/// cluster may listen at the default one.
+fn command_for(definition: &MetricDefinition) -> String {
+    definition.curl().replacen(DEFAULT_URL, "$TALLYMESH_URL", 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_does_not_guess_an_address() {
+        let definition = serde_json::json!({"name": "m", "event": ["buy"]});
+        let command = command_for(&serde_json::from_value(definition).expect("a definition"));
+        assert!(command.starts_with("curl $TALLYMESH_URL/v1/definitions "), "{command}");
+    }
 }
