@@ -305,6 +305,7 @@ impl Backups {
             || self.config.url.is_empty()
             || self.router.cluster().is_some_and(|cluster| !cluster.is_on_store_duty(DUTY))
             || self.jobs.lock().running.is_some()
+            || self.record().running_elsewhere(&self.router, &self.node).is_some()
         {
             return false;
         }

@@ -84,6 +84,12 @@ impl Record {
         Self::at(state).1
     }
 
+    /// The backup that a reachable node other than `node` is making.
+    pub(super) fn running_elsewhere(&self, router: &ShardRouter, node: &str) -> Option<&Running> {
+        let away = router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default();
+        self.running.as_ref().filter(|other| other.node != node && !away.contains(&other.node))
+    }
+
     /// The running backup, which must be the one that `node` began at that time.
     fn own(&mut self, node: &str, began_ms: i64) -> Result<&mut Running, String> {
         let own = self.running.as_mut().filter(|own| own.node == node && own.began_ms == began_ms);
@@ -139,24 +145,21 @@ async fn change(
 /// # Errors
 /// Another reachable node is making one, or the metadata group has no majority.
 pub async fn begin(router: &ShardRouter, node: &str, began_ms: i64) -> Result<(), String> {
-    change(router, |record| {
-        let away = router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default();
-        match &record.running {
-            Some(other) if other.node != node && !away.contains(&other.node) => Err(format!(
-                "node {} has been making a backup since {}: wait for it, or cancel it there",
-                other.node,
-                rfc3339(other.began_ms)
-            )),
-            _ => Ok(Record {
-                running: Some(Running {
-                    node: node.to_owned(),
-                    began_ms,
-                    has_snapshots: false,
-                    ends: false,
-                }),
-                ..record
+    change(router, |record| match record.running_elsewhere(router, node) {
+        Some(other) => Err(format!(
+            "node {} has been making a backup since {}: wait for it, or cancel it there",
+            other.node,
+            rfc3339(other.began_ms)
+        )),
+        None => Ok(Record {
+            running: Some(Running {
+                node: node.to_owned(),
+                began_ms,
+                has_snapshots: false,
+                ends: false,
             }),
-        }
+            ..record
+        }),
     })
     .await
 }
