@@ -85,7 +85,7 @@ export function Imports() {
         <section aria-label="What would go" className="mt-3 rounded-md border border-line p-3">
           <p>
             {count(trial.data.events, "event")} of <b className="break-all">{asked}</b> would go for
-            good: {namesOf(trial.data)}. Every number is made anew without them.
+            good: {namesOf(trial.data)}. {effectOf(trial.data)}
           </p>
           <div className="mt-2 flex gap-2">
             <button
@@ -113,6 +113,7 @@ export function Imports() {
                 : ""}
               {of.failure ? `: ${of.failure}` : ""}
               {of.waits ? `: it ${of.waits}` : ""}
+              {of.stays.length ? `; may still be counted in ${of.stays.join(", ")}` : ""}
             </li>
           ))}
         </ul>
@@ -120,6 +121,11 @@ export function Imports() {
     </Panel>
   );
 }
+
+const effectOf = ({ stays }: Deletion) =>
+  stays.length
+    ? `They may still be counted in ${stays.join(", ")}, because metrics that use profiles, or were changed or removed, stay as they are. All other numbers are recomputed without them.`
+    : "Every number is recomputed without them.";
 
 const namesOf = ({ days }: Deletion) => {
   const names = [...new Set(days.map((of) => of.event))];
