@@ -185,8 +185,9 @@ pub fn with_audit_entry(
     }
     let mut then = state.clone();
     then.apply(command.clone())?;
-    if matches!(&command, MetaCommand::Document(change) if change.body.is_some())
-        && !then.documents.can_be_sent()
+    if let MetaCommand::Document(change) = &command
+        && change.body.is_some()
+        && !then.documents.can_be_sent(&change.kind)
     {
         return Err("the documents of this cluster are too large to send to a new node: remove \
                     some"

@@ -35,6 +35,10 @@ pub const DOCUMENTS_BYTES_MAX: usize = 32 << 20;
 /// Maximum total size of the documents as JSON, where escaping makes texts longer. A new node
 /// receives the metadata in a single message, and could not join if it did not fit.
 const SENT_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
+/// The part of that which is reserved for orders, in bytes.
+const ORDERS_BYTES: usize = 10 << 20;
+/// While the other documents take more bytes than this, their oldest versions are dropped.
+const TRIMMED_BYTES_MAX: usize = 12 << 20;
 /// Maximum number of earlier versions kept per document, and maximum size of their texts in bytes.
 pub const EARLIER_MAX: usize = 50;
 const EARLIER_BYTES_MAX: usize = 512 << 10;
@@ -124,11 +128,47 @@ impl Documents {
             .sum()
     }
 
-    /// Whether all documents fit into the message that a new node receives.
-    pub(super) fn can_be_sent(&self) -> bool {
+    /// Whether the documents fit into the message that a new node receives, after a change of this
+    /// kind. Other kinds leave room for orders, so that people can still be forgotten.
+    pub(super) fn can_be_sent(&self, kind: &str) -> bool {
+        self.fit_into(SENT_BYTES_MAX)
+            && (kind == REPLAYS || self.without_orders().fit_into(SENT_BYTES_MAX - ORDERS_BYTES))
+    }
+
+    fn fit_into(&self, bytes_max: usize) -> bool {
         // Escaping JSON text as a JSON string at most doubles its size.
-        2 * self.bytes() <= SENT_BYTES_MAX
-            || serde_json::to_vec(self).is_ok_and(|json| json.len() <= SENT_BYTES_MAX)
+        2 * self.bytes() <= bytes_max
+            || serde_json::to_vec(self).is_ok_and(|json| json.len() <= bytes_max)
+    }
+
+    fn without_orders(&self) -> Self {
+        let mut rest = self.clone();
+        Arc::make_mut(&mut rest.0).values_mut().for_each(|kinds| drop(kinds.remove(REPLAYS)));
+        rest
+    }
+
+    /// Drops the oldest earlier versions, of whichever document, down to [`TRIMMED_BYTES_MAX`].
+    fn trim(&mut self) {
+        let before = self.without_orders();
+        let Some(mut excess) = before.bytes().checked_sub(TRIMMED_BYTES_MAX) else { return };
+        let mut versions = Vec::new();
+        for (tenant, kinds) in before.0.iter() {
+            for (kind, named) in kinds {
+                for (name, document) in named.iter() {
+                    versions
+                        .extend(document.earlier.iter().map(|of| (of.at_ms, tenant, kind, name)));
+                }
+            }
+        }
+        versions.sort_unstable();
+        for (_, tenant, kind, name) in versions {
+            if excess == 0 {
+                return;
+            }
+            let document = self.named(tenant, kind).get_mut(name);
+            let dropped = document.and_then(|document| Arc::make_mut(document).earlier.pop_back());
+            excess = excess.saturating_sub(dropped.map_or(0, |written| written.body.len()));
+        }
     }
 
     fn drop_earlier(&mut self, kind: &str) {
@@ -203,12 +243,13 @@ impl MetaState {
                 "there are {most} {kind} already, which is the limit: remove some"
             ));
         }
-        let is_order = kind == REPLAYS && self.all_read(FORMAT_PROGRESS);
-        if is_order {
+        let (mut documents, may_drop) = (self.documents.clone(), self.all_read(FORMAT_PROGRESS));
+        if may_drop {
             // The versions that older builds have kept may take all the room.
-            self.documents.drop_earlier(REPLAYS);
+            documents.drop_earlier(REPLAYS);
+            documents.trim();
         }
-        if self.documents.bytes() + body.len() > DOCUMENTS_BYTES_MAX {
+        if documents.bytes() + body.len() > DOCUMENTS_BYTES_MAX {
             return Err(format!(
                 "the documents of this cluster reach the limit of {} MiB: remove some",
                 DOCUMENTS_BYTES_MAX >> 20
@@ -219,10 +260,12 @@ impl MetaState {
             self.end_links_of(&tenant, &kind, &name);
         }
         let newest = Written { version: from + 1, body, by, at_ms };
-        let document = match there {
+        let is_order = may_drop && kind == REPLAYS;
+        let document = match documents.get(tenant.as_str(), &kind, &name) {
             Some(document) if kind != COLUMNS && !is_order => document.followed_by(newest),
             _ => Document { newest, earlier: VecDeque::new() },
         };
+        self.documents = documents;
         self.documents.named(&tenant, &kind).insert(name, Arc::new(document));
         Ok(())
     }
@@ -395,7 +438,7 @@ mod tests {
         let mut state = state();
         // Escaping doubles each character.
         let quotes = "\"".repeat(DOCUMENT_BYTES_MAX);
-        let fit = SENT_BYTES_MAX / (2 * DOCUMENT_BYTES_MAX);
+        let fit = (SENT_BYTES_MAX - ORDERS_BYTES) / (2 * DOCUMENT_BYTES_MAX);
         (0..fit - 1).for_each(|n| {
             state.apply(put(&format!("quotes-{n}"), 0, &quotes)).expect("there is room")
         });
@@ -408,5 +451,17 @@ mod tests {
         });
         assert!(by(&state, put("small", 1, "2")).is_err_and(|why| why.contains("remove some")));
         assert!(by(&state, put("more-0", 1, "")).is_ok(), "that helps");
+        assert!(state.documents.can_be_sent(REPLAYS), "people can still be forgotten");
+    }
+
+    #[test]
+    fn earlier_versions_make_room_for_new_ones() {
+        let (mut state, long) = (state(), "x".repeat(DOCUMENT_BYTES_MAX));
+        for step in 0..120 {
+            state.apply(put(&format!("{:02}", step / 3), step % 3, &long)).expect("there is room");
+        }
+        let earlier = |name| Some(state.documents.get("default", DASHBOARDS, name)?.earlier.len());
+        assert_eq!([earlier("00"), earlier("39")], [Some(0), Some(2)]);
+        assert_eq!(state.documents.bytes(), TRIMMED_BYTES_MAX + DOCUMENT_BYTES_MAX);
     }
 }

@@ -125,7 +125,6 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
                       `tallymesh health` lists them";
         return Err(Problem::new(ErrorCode::Overloaded, detail));
     }
-    order::check_queue(app.router.agreed().state(), &caller.tenant)?;
     for user in users {
         app.ingest.forget_profile(caller, user).await?;
     }
@@ -157,6 +156,7 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let name = free
         .filter(|_| repeats < REPEATS_MAX)
         .ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
+    order::check_queue(app.router.agreed().state(), &caller.tenant)?;
     let today_ms = Grain::Day.floor(app.now_ms());
     let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {

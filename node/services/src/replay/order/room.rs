@@ -11,10 +11,10 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::Order;
 
-/// Maximum number of finished deletions to keep per tenant, and of failed requests to forget people
-/// besides. The audit log lists all of them.
+/// Maximum number of finished orders of each purpose to keep per tenant, and of failed requests to
+/// forget people besides. The audit log lists all of them.
 pub const BACK_KEPT_MAX: usize = 50;
-/// Maximum size of the finished deletions of all tenants, in bytes.
+/// Maximum size of the finished orders of all tenants, in bytes.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of the unfinished orders of all tenants, in bytes.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
@@ -28,15 +28,29 @@ pub(super) struct Stored {
     pub name: String,
     pub version: u64,
     bytes: usize,
-    began_ms: i64,
+    purpose: Purpose,
+    ended_ms: Option<i64>,
 }
 
-fn stored(state: &MetaState, is_wanted: impl Fn(&Order) -> bool) -> Vec<Stored> {
+/// Counted apart, so that a job that forgets people one by one does not push out the other orders.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Replay,
+    DeleteEvents,
+    ForgetPeople,
+}
+
+fn stored(state: &MetaState, is_wanted: impl Fn(&Tenant, &Order) -> bool) -> Vec<Stored> {
     let all = state.documents.everywhere(REPLAYS).filter_map(|(tenant, name, document)| {
         let (body, version) = (&document.newest.body, document.newest.version);
-        let began_ms = serde_json::from_str::<Order>(body).ok().filter(&is_wanted)?.began_ms;
+        let order = serde_json::from_str::<Order>(body).ok().filter(|it| is_wanted(tenant, it))?;
+        let purpose = match &order.back {
+            None => Purpose::Replay,
+            Some(back) if back.people.is_empty() => Purpose::DeleteEvents,
+            Some(_) => Purpose::ForgetPeople,
+        };
         let (tenant, name) = (tenant.clone(), name.to_owned());
-        Some(Stored { tenant, name, version, bytes: body.len(), began_ms })
+        Some(Stored { tenant, name, version, bytes: body.len(), purpose, ended_ms: order.ended_ms })
     });
     all.collect()
 }
@@ -46,7 +60,7 @@ fn stored(state: &MetaState, is_wanted: impl Fn(&Order) -> bool) -> Vec<Stored> 
 /// # Errors
 /// [`ErrorCode::Overloaded`] if too many are waiting.
 pub fn check_queue(state: &MetaState, tenant: &Tenant) -> Result<(), Problem> {
-    if has_room(&stored(state, Order::is_running), tenant) {
+    if has_room(&stored(state, |_, order| order.is_running()), tenant) {
         return Ok(());
     }
     let detail = "too many deletions are waiting: repeat this request when some have ended; \
@@ -61,20 +75,23 @@ fn has_room(queued: &[Stored], tenant: &Tenant) -> bool {
     own == 0 || (own < QUEUED_MAX && bytes < QUEUED_BYTES_MAX)
 }
 
-/// The finished deletions that have to make room for new ones.
+/// The finished orders that have to make room for new ones.
 pub(super) fn surplus(state: &MetaState) -> Vec<Stored> {
-    // Only its order says that people of a failed request are still to be forgotten.
-    let is_settled = |order: &Order| order.failure.is_none() || order.people().is_empty();
-    surplus_of(stored(state, |of| of.back.is_some() && !of.is_running() && is_settled(of)))
+    surplus_of(stored(state, |tenant, order| {
+        // Only its order says that people of a failed request are still to be forgotten.
+        let is_unsettled = order.failure.is_some() && !order.people().is_empty();
+        let mut defined = state.definitions_of(tenant.as_str()).iter();
+        !(order.is_running() || is_unsettled || defined.any(|of| of.name == order.definition.name))
+    }))
 }
 
-/// The oldest orders of the tenants that take the most go first. Each tenant keeps its newest.
+/// The oldest orders of the tenants that take the most go first. The newest of each purpose stays.
 fn surplus_of(mut finished: Vec<Stored>) -> Vec<Stored> {
-    finished.sort_by_key(|order| Reverse(order.began_ms));
-    let mut newer: BTreeMap<Tenant, (usize, usize)> = BTreeMap::new();
+    finished.sort_by_key(|order| Reverse(order.ended_ms));
+    let mut newer: BTreeMap<(Tenant, Purpose), (usize, usize)> = BTreeMap::new();
     let (mut ranked, mut surplus) = (Vec::new(), Vec::new());
     for order in finished {
-        let (count, bytes) = newer.entry(order.tenant.clone()).or_default();
+        let (count, bytes) = newer.entry((order.tenant.clone(), order.purpose)).or_default();
         let newer_bytes = *bytes;
         (*count, *bytes) = (*count + 1, newer_bytes + order.bytes);
         if *count > BACK_KEPT_MAX {
@@ -104,9 +121,16 @@ mod tests {
 
     /// Orders of one size, oldest first.
     fn orders(of: &str, count: usize, bytes: usize) -> Vec<Stored> {
-        let order = |began_ms| {
-            let name = format!("{of}{began_ms}");
-            Stored { tenant: tenant(of), name, version: 1, bytes, began_ms }
+        let order = |at_ms: i64| {
+            let name = format!("{of}{at_ms}");
+            Stored {
+                tenant: tenant(of),
+                name,
+                version: 1,
+                bytes,
+                purpose: Purpose::ForgetPeople,
+                ended_ms: Some(at_ms),
+            }
         };
         (0..count as i64).map(order).collect()
     }
@@ -118,6 +142,9 @@ mod tests {
         all.extend(orders("large", 5, KEPT_BYTES_MAX / 4));
         assert_eq!(names(all), ["small0", "large1", "large0"]);
         assert_eq!(names(orders("huge", 2, 2 * KEPT_BYTES_MAX)), ["huge0"]);
+        let mut all = orders("mixed", BACK_KEPT_MAX + 2, 100);
+        all[0].purpose = Purpose::DeleteEvents;
+        assert_eq!(names(all), ["mixed1"]);
     }
 
     #[test]

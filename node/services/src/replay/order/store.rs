@@ -184,8 +184,8 @@ pub async fn begin(
     }
     if order.back.is_some() {
         settle_failed(router, tenant).await?;
-        forget_oldest(router).await?;
     }
+    forget_oldest(router, (tenant, metric)).await?;
     let version = router
         .agreed()
         .state()
@@ -247,9 +247,11 @@ async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
     Ok(())
 }
 
-/// Removes the oldest finished deletions, so that there is always room for new ones.
-async fn forget_oldest(router: &ShardRouter) -> Result<(), String> {
-    let surplus = room::surplus(router.agreed().state());
+/// Removes the oldest finished orders, so that there is always room for new ones. The document that
+/// is about to be `replaced` stays, because this node might not hear of its removal in time.
+async fn forget_oldest(router: &ShardRouter, replaced: (&Tenant, &str)) -> Result<(), String> {
+    let mut surplus = room::surplus(router.agreed().state());
+    surplus.retain(|order| (&order.tenant, order.name.as_str()) != replaced);
     for Stored { tenant, name, version, .. } in surplus {
         match router.decide(command(&tenant, version, &name, None, router.clock().wall_ms())?).await
         {
