@@ -210,14 +210,17 @@ impl Backups {
     pub async fn run(self: Arc<Self>, mut context: Context) {
         let _probe = AbortOnDropHandle::new(tokio::spawn(self.clone().probe_until_usable()));
         self.jobs.lock().forget_interrupted();
-        let mut is_interrupted = hold::is_owner(&self.router, &self.node);
+        // The result of a backup that the record still shows as running.
+        let mut unrecorded = hold::is_owner(&self.router, &self.node)
+            .then(|| Err("its node stopped before the backup was complete".to_owned()));
         loop {
             // This may take several attempts, because shards have no leaders right after a start.
-            if is_interrupted {
-                match context.wait(hold::end_interrupted(&self.router, &self.node)).await {
-                    Some(Ok(())) => is_interrupted = false,
+            if let Some(made) = &unrecorded {
+                let ended = context.wait(hold::end_late(&self.router, &self.node, made)).await;
+                match ended {
+                    Some(Ok(())) => unrecorded = None,
                     Some(Err(why)) => {
-                        tracing::warn!(error = why, "cannot end an interrupted backup yet")
+                        tracing::warn!(error = why, "cannot record the end of a backup yet")
                     }
                     None => return,
                 }
@@ -287,7 +290,9 @@ impl Backups {
                     self.router.clock().wall_ms(),
                     made.as_ref().map_err(String::as_str),
                 );
+                unrecorded = None;
                 if let Some(Err(why)) = context.wait(told).await {
+                    unrecorded = Some(made.clone());
                     warning.get_or_insert_with(|| {
                         format!("its result could not be recorded for other nodes: {why}")
                     });

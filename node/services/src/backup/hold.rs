@@ -4,15 +4,19 @@
 //! A shard does not know whose hold it has, so only the node that the record names may set or end
 //! it.
 
+use std::time::Duration;
+
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::parcel::Message;
 
-use super::record::{self, Record};
+use super::record::{self, Made, Record};
 use crate::replay::order::{Order, Stage};
 
 /// A hold ends by itself after this many milliseconds, in case its node never returns. It has to
 /// outlast elections, during which it could not be renewed.
 const HELD_MS: u32 = 600_000;
+/// How often a hold that lasts is renewed.
+pub(super) const RENEW_EVERY: Duration = Duration::from_secs(60);
 
 /// Begins or renews the hold. A shard that misses this notices any loss after a restore.
 pub(super) async fn set(router: &ShardRouter, node: &str) {
@@ -28,16 +32,19 @@ pub(super) async fn release(router: &ShardRouter, node: &str) {
     }
 }
 
-/// Ends the hold of a backup whose node stopped, and then records the failure.
-pub(super) async fn end_interrupted(router: &ShardRouter, node: &str) -> Result<(), String> {
+/// Ends the hold of a backup that could not end properly, and then records its result.
+pub(super) async fn end_late(
+    router: &ShardRouter,
+    node: &str,
+    made: &Result<Made, String>,
+) -> Result<(), String> {
     // Another node may have taken over while this one was away.
     router.catch_up().await?;
     if !is_owner(router, node) {
         return Ok(());
     }
     tell(router, node, 0).await?;
-    let failure = Err("its node stopped before the backup was complete");
-    record::end(router, node, router.clock().wall_ms(), failure).await
+    record::end(router, node, router.clock().wall_ms(), made.as_ref().map_err(String::as_str)).await
 }
 
 /// Says so if a backup keeps a deletion from ending.

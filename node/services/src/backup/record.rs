@@ -84,10 +84,13 @@ impl Record {
         Self::at(state).1
     }
 
-    /// The backup that a reachable node other than `node` is making.
+    /// The backup that a reachable member other than `node` is making.
     pub(super) fn running_elsewhere(&self, router: &ShardRouter, node: &str) -> Option<&Running> {
-        let away = router.cluster().map(|cluster| cluster.unreached()).unwrap_or_default();
-        self.running.as_ref().filter(|other| other.node != node && !away.contains(&other.node))
+        let cluster = router.cluster()?;
+        let is_there = |name: &String| {
+            cluster.member_names().contains(name) && !cluster.unreached().contains(name)
+        };
+        self.running.as_ref().filter(|other| other.node != node && is_there(&other.node))
     }
 
     /// The running backup, which must be the one that `node` began at that time.

@@ -4,6 +4,8 @@
 //! deletions and journey rows that the rest of the backup has not. So another round saves
 //! everything again. That one is shorter, because it copies only what has changed.
 
+use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
@@ -52,17 +54,14 @@ impl Rounds<'_> {
         let (mut number, mut keeps_hold) = (1, false);
         loop {
             let Round { shards: taken, mut state, ended_orders } = round;
-            writer.begin_round(&taken);
-            let (mut shards, mut has_moved_on) = (Vec::with_capacity(taken.len()), false);
-            for shard in taken {
-                let index = shard.1.applied_index;
-                let saved = writer.copy(shard).await?;
-                has_moved_on |= saved.applied_index != index;
-                shards.push(saved);
-                if keeps_hold {
-                    hold::set(self.router, self.node).await;
+            let mut copying = pin!(copy_all(writer, taken));
+            let (shards, mut has_moved_on) = loop {
+                match tokio::time::timeout(hold::RENEW_EVERY, &mut copying).await {
+                    Ok(copied) => break copied?,
+                    Err(_) if keeps_hold => hold::set(self.router, self.node).await,
+                    Err(_) => {}
                 }
-            }
+            };
             if keeps_hold {
                 let newer = self.release().await?;
                 if counts_alike(&state, &newer) {
@@ -108,13 +107,49 @@ impl Rounds<'_> {
     }
 }
 
-/// Whether definitions and settings are the same, and no replay or deletion has begun or ended.
+/// Copies the shards of a round. Also returns whether one was saved again at a later log index.
+async fn copy_all(
+    writer: &BackupWriter<'_>,
+    taken: Vec<Taken>,
+) -> Result<(Vec<SavedShard>, bool), String> {
+    writer.begin_round(&taken);
+    let (mut shards, mut has_moved_on) = (Vec::with_capacity(taken.len()), false);
+    for shard in taken {
+        let index = shard.1.applied_index;
+        let saved = writer.copy(shard).await?;
+        has_moved_on |= saved.applied_index != index;
+        shards.push(saved);
+    }
+    Ok((shards, has_moved_on))
+}
+
+/// Whether definitions and settings are the same, and no replay or deletion has ended.
 fn counts_alike(older: &MetaState, newer: &MetaState) -> bool {
-    let orders = |state: &MetaState| -> Vec<(u64, Option<i64>)> {
+    let orders = |state: &MetaState| -> BTreeMap<u64, bool> {
         let all = state.tenants.keys().flat_map(|tenant| order::all(state, tenant));
-        all.map(|order| (order.number, order.ended_ms)).collect()
+        all.map(|order| (order.number, order.is_running())).collect()
     };
     older.settings == newer.settings
         && older.tenants == newer.tenants
-        && orders(older) == orders(newer)
+        && !has_any_ended(&orders(older), &orders(newer))
+}
+
+/// Both maps say of each order whether it runs. New orders do no harm: a restore starts them again.
+fn has_any_ended(older: &BTreeMap<u64, bool>, newer: &BTreeMap<u64, bool>) -> bool {
+    older.iter().any(|(number, runs)| *runs && newer.get(number) != Some(&true))
+        || newer.iter().any(|(number, runs)| !runs && !older.contains_key(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_orders_that_end_call_for_another_round() {
+        let older = BTreeMap::from([(1, false), (2, true)]);
+        assert!(!has_any_ended(&older, &[(2, true), (3, true)].into()), "one pruned, one new");
+        assert!(has_any_ended(&older, &[(2, false)].into()));
+        assert!(has_any_ended(&older, &[(1, false)].into()), "ended and pruned");
+        assert!(has_any_ended(&older, &[(2, true), (3, false)].into()), "begun and ended");
+    }
 }

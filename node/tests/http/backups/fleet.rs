@@ -24,6 +24,8 @@ async fn a_dry_run_or_a_second_backup_does_not_release_the_rows_that_another_nod
         }
     })
     .await;
+    // The backup of a node that is no longer a member holds up no other.
+    record::begin(&app.router, "removed", app.now_ms()).await.expect("recorded");
     // Stands for a backup on n1 that is still saving the shards.
     record::begin(&app.router, "n1", app.now_ms()).await.expect("recorded");
     app.router.tell_about_rows(Message::Hold { for_ms: 600_000 }).await.expect("all shards hold");
