@@ -125,6 +125,12 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
                       `tallymesh health` lists them";
         return Err(Problem::new(ErrorCode::Overloaded, detail));
     }
+    let is_retry = |order: &order::Order| {
+        order.people() == people && app.now_ms() - order.began_ms < RETRY_WITHIN_MS
+    };
+    if !order::running(app.router.agreed().state()).iter().any(|(_, order)| is_retry(order)) {
+        order::check_queue(app.router.agreed().state(), &caller.tenant)?;
+    }
     for user in users {
         app.ingest.forget_profile(caller, user).await?;
     }
@@ -140,7 +146,7 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
         let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
         match known {
             Some(order) if order.is_running() => {
-                if order.people() == people && app.now_ms() - order.began_ms < RETRY_WITHIN_MS {
+                if is_retry(&order) {
                     return told(app, &order);
                 }
                 repeats += 1;
@@ -156,7 +162,6 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let name = free
         .filter(|_| repeats < REPEATS_MAX)
         .ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
-    order::check_queue(app.router.agreed().state(), &caller.tenant)?;
     let today_ms = Grain::Day.floor(app.now_ms());
     let which = ShardEventsQuery::all(caller.tenant.as_str());
     let back = EventDeletion {

@@ -1,7 +1,7 @@
 //! Reads and changes the documents that hold orders. Any node may change one, so every change names
 //! the version that it was made from.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
@@ -252,6 +252,10 @@ async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
 async fn forget_oldest(router: &ShardRouter, replaced: (&Tenant, &str)) -> Result<(), String> {
     let mut surplus = room::surplus(router.agreed().state());
     surplus.retain(|order| (&order.tenant, order.name.as_str()) != replaced);
+    let tenants = BTreeSet::from_iter(surplus.iter().map(|order| order.tenant.clone()));
+    for tenant in tenants {
+        settle_failed(router, &tenant).await?;
+    }
     for Stored { tenant, name, version, .. } in surplus {
         match router.decide(command(&tenant, version, &name, None, router.clock().wall_ms())?).await
         {

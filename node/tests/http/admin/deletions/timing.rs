@@ -201,3 +201,22 @@ async fn deletions_are_told_apart_without_the_values_of_their_filters() {
         assert_eq!(text.matches("import oops by mail").count(), 2, "{text}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replays_of_removed_metrics_do_not_pile_up() {
+    let node = TestNode::start().await;
+    let (router, tenant) = (&node.node().app().router, Default::default());
+    let all = || order::all(router.agreed().state(), &tenant);
+    define(&node, "buy", &[]).await;
+    send(&node, Some("oops"), &event(&node, "buy", "a")).await;
+    delete(&node).await;
+    let mut replay = Order { back: None, ..all().remove(0) };
+    for number in 0..order::BACK_KEPT_MAX as u64 + 5 {
+        replay.definition.name = if number == 0 { "m".to_owned() } else { format!("gone{number}") };
+        (replay.number, replay.ended_ms) = (number, Some(number as i64));
+        order::begin(router, &Default::default(), &tenant, &replay).await.expect("is stored");
+    }
+    let is_kept = |name| order::find(router.agreed().state(), &tenant, name).is_some();
+    assert_eq!(["m", "gone1", "gone9"].map(is_kept), [true, false, true]);
+    assert!(all().iter().any(|order| order.back.is_some()), "the deletion is kept");
+}
