@@ -12,6 +12,7 @@ use openraft::error::{ClientWriteError, InitializeError, RaftError};
 use openraft::network::RaftNetworkFactory;
 use openraft::{ChangeMembers, Raft, ServerState, SnapshotPolicy};
 use parking_lot::RwLock;
+use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::log_waits;
 use tallymesh_replica::raft::peers::{ReplicaChannel, Voter};
@@ -33,6 +34,8 @@ use voters::{META_VOTERS_MAX, can_change_to, choose_voters};
 pub const META: ShardId = ShardId(u16::MAX - 1);
 /// A learner may become a voter when it is at most this many entries behind the leader.
 const LEARNER_LAG_MAX: u64 = 8;
+/// `/health` warns of a larger snapshot.
+const SNAPSHOT_WARNING_BYTES: usize = MESSAGE_BYTES_MAX / 5 * 4;
 /// Number of entries between snapshots. It is small so that this group never keeps the shared log
 /// from being truncated.
 const SAVE_EVERY_ENTRIES: u64 = 16;
@@ -309,6 +312,20 @@ impl MetaGroup {
 
     pub fn state(&self) -> Arc<MetaState> {
         self.machine.state()
+    }
+
+    /// Warns before the metadata outgrows the one message in which other nodes receive it. Its parts
+    /// have limits for each tenant, but their sum has none.
+    pub fn size_warning(&self) -> Option<String> {
+        let bytes = self.machine.snapshot_bytes();
+        (bytes > SNAPSHOT_WARNING_BYTES).then(|| {
+            format!(
+                "the cluster's metadata takes {} MiB, and from {} MiB no node can join or catch up \
+                 after an absence; remove schemas, keys or dashboards that are no longer used",
+                bytes >> 20,
+                MESSAGE_BYTES_MAX >> 20
+            )
+        })
     }
 
     /// Waits briefly until this node has applied a decision that was made elsewhere, so that its

@@ -90,6 +90,11 @@ impl ShardRouter {
         self.cluster().is_none_or(|cluster| cluster.has_current_settings(&cluster.state()))
     }
 
+    /// What `/health` says if the metadata is nearly too large.
+    pub fn metadata_warning(&self) -> Option<String> {
+        self.inner.meta.size_warning()
+    }
+
     /// Whether this node is responsible for a task that one node does for the whole cluster.
     pub fn is_on_duty(&self, work: &str) -> bool {
         self.cluster().is_none_or(|cluster| cluster.is_on_duty(work))

@@ -208,6 +208,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(of_history(app))
         .chain(app.tables.warnings())
         .chain(app.router.journey_warnings())
+        .chain(app.router.metadata_warning())
         .chain(app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms())))
         .chain(app.backups.warning())
         .chain(app.backups.record().last.and_then(|last| last.prune_warning))

@@ -205,6 +205,11 @@ impl MetaMachine {
         self.state.borrow().clone()
     }
 
+    /// Size of the latest snapshot in bytes.
+    pub fn snapshot_bytes(&self) -> usize {
+        self.current.lock().as_ref().map_or(0, |current| current.snapshot.manifest.len())
+    }
+
     /// Returns the index of the last entry applied to [`Self::state`], or zero if there is none.
     pub fn applied_index(&self) -> u64 {
         self.position.lock().last_log_id.map_or(0, |id| id.index)
