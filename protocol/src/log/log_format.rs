@@ -82,8 +82,8 @@ pub const FORMAT_LAST_BY_VALUE: u16 = 27;
 /// 28: lost files of windows can be rebuilt or given up. Only proposed if all members run a build
 /// that supports it.
 pub const FORMAT_REPAIR: u16 = 28;
-/// 29: no new entries for shards, but a cluster keeps no earlier versions of its replay orders,
-/// which older builds would. Only if all members run a build that supports it.
+/// 29: no new entries for shards, but a cluster keeps no earlier versions of its replay orders, and
+/// drops those of other documents when room is short. Only if all members run a build that does.
 pub const FORMAT_PROGRESS: u16 = 29;
 /// The newest format that this build reads.
 pub const FORMAT: u16 = FORMAT_PROGRESS;

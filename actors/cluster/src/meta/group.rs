@@ -314,8 +314,8 @@ impl MetaGroup {
         self.machine.state()
     }
 
-    /// Warns before the metadata outgrows the one message in which other nodes receive it. Its parts
-    /// have limits for each tenant, but their sum has none.
+    /// Warns before the metadata outgrows the one message in which other nodes receive it. Its
+    /// parts have limits for each tenant, but their sum has none.
     pub fn size_warning(&self) -> Option<String> {
         let bytes = self.machine.snapshot_bytes();
         (bytes > SNAPSHOT_WARNING_BYTES).then(|| {

@@ -128,7 +128,7 @@ impl Cluster {
         Some(StoreReport { health, success_age_ms: ages.collect() })
     }
 
-    /// What each member last reported. Those that know of no store are left out, as are older builds.
+    /// What each member last reported. Older builds and nodes that know of no store are left out.
     pub fn store_health(&self) -> BTreeMap<u64, StoreHealth> {
         let report_of = |member| {
             if member == self.me() {
@@ -144,7 +144,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Whether at least half of the members know of a store. Without that many, no file moves there.
+    /// Whether at least half of the members know of a store. With fewer, no file moves there.
     pub fn has_store(&self) -> bool {
         2 * self.store_health().len() >= self.state().present().count()
     }

@@ -331,7 +331,7 @@ pub async fn update(
     if let Err(error) = update_as(router, None, tenant, of, change).await
         && !error.contains(CONFLICT)
     {
-        tracing::warn!(%tenant, error, "cannot record the progress of a replay or deletion; retrying");
+        tracing::warn!(%tenant, error, "cannot record the progress of a replay or deletion yet");
     }
 }
 
