@@ -79,7 +79,8 @@ async function isAllTold(page: Page, url: string, pictures: number): Promise<voi
   }
   // A chart's table has hundreds of rows with the same kind of button; the first stands for all.
   const buttons = main.getByRole("button").and(main.locator(":not(figure tr + tr *)"));
-  for (const button of await buttons.all()) await expect(button).toHaveAccessibleName(/\w/);
+  // In one look, because buttons on live pages come and go.
+  await expect(buttons.and(main.getByRole("button", { name: /^\W*$/ }))).toHaveCount(0);
 }
 
 for (const [path, pictures] of Object.entries(PAGES)) {

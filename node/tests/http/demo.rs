@@ -17,6 +17,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 struct Demo {
     child: Child,
     said: BufReader<ChildStderr>,
+    /// All output so far, which says why if it ends early.
+    output: String,
     /// Process ids of the nodes, from the banner.
     pids: Vec<Pid>,
 }
@@ -41,7 +43,7 @@ impl Demo {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("starts");
         let said = BufReader::new(child.stderr.take().expect("piped"));
-        let mut demo = Self { child, said, pids: Vec::new() };
+        let mut demo = Self { child, said, output: String::new(), pids: Vec::new() };
         while demo.pids.len() < nodes {
             let line = demo.line();
             demo.pids.extend(pid_in(&line));
@@ -51,7 +53,8 @@ impl Demo {
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        assert!(self.said.read_line(&mut line).expect("UTF-8") > 0, "it ended");
+        assert!(self.said.read_line(&mut line).expect("UTF-8") > 0, "it ended:\n{}", self.output);
+        self.output.push_str(&line);
         line
     }
 
