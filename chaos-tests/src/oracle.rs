@@ -29,11 +29,16 @@ impl Tally {
 
     /// Returns the quantile `q`, interpolating linearly between the closest ranks.
     pub fn quantile(&self, q: f64) -> Option<f64> {
+        self.interpolate(q, |value| value)
+    }
+
+    /// Interpolates between what `map` makes of the two values around the quantile `q`.
+    fn interpolate(&self, q: f64, map: fn(f64) -> f64) -> Option<f64> {
         let mut sorted = self.values.clone();
         sorted.sort_by(f64::total_cmp);
         let last = sorted.len().checked_sub(1)?;
         let position = q * last as f64;
-        let (below, above) = (sorted[position.floor() as usize], sorted[position.ceil() as usize]);
+        let [below, above] = [position.floor(), position.ceil()].map(|at| map(sorted[at as usize]));
         Some(below + (above - below) * position.fract())
     }
 
@@ -81,7 +86,12 @@ impl Tally {
                     let q: f64 = quantile.strip_prefix('p').context("a known label")?.parse()?;
                     let relative = stated()?;
                     ensure!(relative > 0.0, "{place}: {label} cannot be exact");
-                    within(self.quantile(q / 100.0), relative, 1e-9)?;
+                    // The bound applies to each of the two values. If their signs differ, part of
+                    // them cancels out, but their errors need not.
+                    let want = self.quantile(q / 100.0);
+                    let size = self.interpolate(q / 100.0, f64::abs);
+                    let cancelled = size.zip(want).map_or(0.0, |(size, want)| size - want.abs());
+                    within(want, relative, 1e-9 + relative * cancelled)?;
                 }
             }
         }
