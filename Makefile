@@ -146,8 +146,11 @@ sim: ## Seeds of the simulated fleet on all cores: make sim SEEDS=5000 FROM=0 (S
 		cargo test --locked --package tallymesh-chaos-tests --test sim nothing_is_lost -- --nocapture
 
 # Tests are chosen by name: with `--test sim`, Cargo may compile the dependencies a second time.
+SEEDED = twice_in_any_seed what_one_disk_forgot same_seed_is_the_same_run one_cluster_forms_despite
 seeds: ## All seeds of the tests of which `make test` runs only the first ones
-	cargo test $(ALL) --tests --quiet -- twice_in_any_seed what_one_disk_forgot same_seed_is_the_same_run one_cluster_forms_despite
+	@found=$$(cargo test $(ALL) --tests --quiet -- --list $(SEEDED)) && for name in $(SEEDED); do \
+		case "$$found" in *$$name*) ;; *) echo "no test has $$name in its name" >&2; exit 1;; esac; done
+	cargo test $(ALL) --tests --quiet -- $(SEEDED)
 	$(MAKE) --no-print-directory oracle WORLDS=20
 
 planted: ## The simulation catches every bug that is planted on purpose: make planted (BUG=VoteNotPersisted for one)
