@@ -114,7 +114,10 @@ impl History {
         router: &ShardRouter,
         sign_at: &mut Instant,
     ) {
-        let Some(store) = &self.store else { return check_without_store(router) };
+        let Some(store) = &self.store else {
+            self.peers.note_their_store(router);
+            return check_without_store(router);
+        };
         let (access, now) = (&self.access, Instant::now());
         let end_check = begin_check(router, Operation::Read);
         let verdict = self.check_store(store, router).await;

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::Cluster;
+use tallymesh_cluster::services::store_access::StoreHealth;
 
 use super::client::Store;
 
@@ -30,6 +31,8 @@ pub struct StorePeers {
     failure: Mutex<Option<String>>,
     /// Names of the connected peers that are cut off from the store.
     cut_off: Mutex<Vec<String>>,
+    /// If this node has no `lake.url`: the name of a member that uses a store.
+    with_store: Mutex<Option<String>>,
 }
 
 impl StorePeers {
@@ -45,8 +48,22 @@ impl StorePeers {
         *self.cut_off.lock() = peers.map(|peer| cluster.name_of(peer)).collect();
     }
 
-    /// Which peers are cut off from the store, as of the last check.
+    /// Notes, on a node without `lake.url`, whether a peer has one that works.
+    pub(super) fn note_their_store(&self, router: &ShardRouter) {
+        let Some(cluster) = router.cluster() else { return };
+        let mut all = cluster.store_health().into_iter();
+        let peer = all.find(|(member, of)| *member != cluster.me() && *of == StoreHealth::Working);
+        *self.with_store.lock() = peer.map(|(member, _)| cluster.name_of(member));
+    }
+
+    /// Who lacks the store that others have, as of the last check.
     pub fn warning(&self) -> Option<String> {
+        if let Some(name) = &*self.with_store.lock() {
+            return Some(format!(
+                "{name} has a history store, but this node has no `lake.url`: give all nodes the \
+                 same setting"
+            ));
+        }
         let names = self.cut_off.lock().join(", ");
         (!names.is_empty()).then(|| {
             format!(

@@ -56,6 +56,7 @@ async fn a_node_that_was_forgotten_when_the_store_was_added_holds_up_no_uploads(
     nodes[2].history = nodes[2].reopen(Path::new(""));
     add_file(leader(&nodes, &nodes[..1]).await, 0).await;
     until_uploaded(&nodes, &nodes[0]).await;
+    assert!(nodes[2].history.status().warnings.concat().contains("has no `lake.url`"));
     Node::stop_all(&nodes).await;
 }
 
