@@ -86,12 +86,15 @@ impl Tally {
                     let q: f64 = quantile.strip_prefix('p').context("a known label")?.parse()?;
                     let relative = stated()?;
                     ensure!(relative > 0.0, "{place}: {label} cannot be exact");
-                    // The bound applies to each of the two values. If their signs differ, part of
-                    // them cancels out, but their errors need not.
                     let want = self.quantile(q / 100.0);
-                    let size = self.interpolate(q / 100.0, f64::abs);
-                    let cancelled = size.zip(want).map_or(0.0, |(size, want)| size - want.abs());
-                    within(want, relative, 1e-9 + relative * cancelled)?;
+                    // An error of 1 states no bound.
+                    if relative < 1.0 {
+                        within(want, relative, 1e-9)?;
+                    }
+                    // The receipt has the error of the worst row. Each row must also be within 1 %
+                    // of the two values around the quantile.
+                    let size = self.interpolate(q / 100.0, f64::abs).unwrap_or(0.0);
+                    within(want, 0.0, 1e-9 + 0.01 * size)?;
                 }
             }
         }

@@ -39,24 +39,33 @@ CREATE OR REPLACE FUNCTION tm_distinct AS (listed, registers) -> if(sum(length(r
       arrayConcat(arrayMap(c -> toInt32(bitAnd(c, 8191)), listed), arrayMap(i -> toInt32(i - 1), arrayEnumerate(registers))),
       arrayConcat(arrayMap(c -> toInt32(bitAnd(bitShiftRight(c, 26), 63)), listed), registers)).2)));
 
--- Percentiles: linear between the closest ranks, the first and the last of which are exact, as the
--- API has them. An event that stands for ten has ten ranks; where events stand for less than one on
--- average, a rank is as wide as that. Weights are added up in millionths, as the nodes do.
+-- Percentiles as the API has them: the mean of the sorted values over the one rank that begins at
+-- q * (ranks - 1). Without weights, that is linear between the closest ranks. The first and the last
+-- rank are exact. An event that stands for ten has ten ranks; where events stand for less than one
+-- on average, a rank is as wide as that. Weights are added up in millionths, as the nodes do.
 -- tm_quantile also reads weighted_bins, bin_weights, value_count, value_sum, value_min and
 -- value_max: a subquery has to pass them on, and no alias may hide them.
 CREATE OR REPLACE FUNCTION tm_weights AS (counts, weights) -> arrayConcat(
   arrayMap(c -> toUInt64(c) * 1000000, counts),
   arrayMap(w -> toUInt64(round(w * 1000000)), weights));
-CREATE OR REPLACE FUNCTION tm_at AS (sketch, low, high, width, top, place) -> multiIf(
-  place = 0, low, place = top, high,
-  least(high, greatest(low, tm_value(sketch.1[
-    arrayFirstIndex(seen -> seen > toUInt64(place) * width, arrayCumSum(sketch.2))]))));
-CREATE OR REPLACE FUNCTION tm_between AS (sketch, low, high, width, top, q) ->
-  tm_at(sketch, low, high, width, top, floor(q * top)) * (1 - (q * top - floor(q * top)))
-  + tm_at(sketch, low, high, width, top, ceil(q * top)) * (q * top - floor(q * top));
+-- How much of that rank lies between the ranks a and b.
+CREATE OR REPLACE FUNCTION tm_share AS (start, a, b) ->
+  greatest(0, least(1, b - start) - greatest(0, a - start));
+-- The ranks of a bin are `low` up to x, and `high` from y on.
+CREATE OR REPLACE FUNCTION tm_mean AS (sketch, low, high, width, ranks, start) -> arraySum(arrayMap(
+  (tm_bin, tm_a, tm_b, tm_x, tm_y, tm_start) -> low * tm_share(tm_start, tm_a, least(tm_b, tm_x))
+    + least(high, greatest(low, tm_value(tm_bin))) * tm_share(tm_start, greatest(tm_a, tm_x), least(tm_b, tm_y))
+    + high * tm_share(tm_start, greatest(tm_a, tm_x, tm_y), tm_b),
+  sketch.1,
+  arrayMap(seen -> seen / width, arrayShiftRight(arrayCumSum(sketch.2), 1)),
+  arrayMap(seen -> seen / width, arrayCumSum(sketch.2)),
+  arrayResize([1], length(sketch.1), 0),
+  arrayResize([ranks - 1], -length(sketch.1), ranks),
+  arrayWithConstant(length(sketch.1), start)));
 -- arrayMap over one element gives names to the aggregates, which would be repeated many times.
 CREATE OR REPLACE FUNCTION tm_ranked AS (merged, known, smallest, largest, q) -> arrayMap(
-  (s, l, h, w) -> if(empty(s.1), NULL, tm_between(s, l, h, w, intDiv(arraySum(s.2) - 1, w), q)),
+  (s, l, h, w) -> multiIf(empty(s.1), NULL, q = 0, l, q = 1, h, least(h, greatest(l,
+    tm_mean(s, l, h, w, arraySum(s.2) / w, q * (arraySum(s.2) / w - 1))))),
   [merged], [ifNull(smallest, 0)], [ifNull(largest, 0)],
   [least(1000000, greatest(1, intDiv(arraySum(merged.2), greatest(1, ifNull(known, 0)))))])[1];
 CREATE OR REPLACE FUNCTION tm_quantile AS (bins, counts, q) -> tm_ranked(

@@ -45,9 +45,10 @@ CREATE OR REPLACE MACRO tm_distinct(listed, registers) AS CASE
     list_transform(registers, lambda value, i: (i - 1) * 64 + value))))))))
 END;
 
--- Percentiles: linear between the closest ranks, the first and the last of which are exact, as the
--- API has them. An event that stands for ten has ten ranks; where events stand for less than one on
--- average, a rank is as wide as that. Weights are added up in millionths, as the nodes do.
+-- Percentiles as the API has them: the mean of the sorted values over the one rank that begins at
+-- q * (ranks - 1). Without weights, that is linear between the closest ranks. The first and the last
+-- rank are exact. An event that stands for ten has ten ranks; where events stand for less than one
+-- on average, a rank is as wide as that. Weights are added up in millionths, as the nodes do.
 -- tm_quantile also reads weighted_bins, bin_weights, value_count, value_sum, value_min and
 -- value_max: a subquery has to pass them on.
 CREATE OR REPLACE MACRO tm_weight(amount) AS round(amount::DOUBLE * 1000000)::BIGINT;
@@ -55,17 +56,29 @@ CREATE OR REPLACE MACRO tm_pairs(bins, counts) AS
   flatten(list(list_transform(bins, lambda bin, i: {'bin': bin, 'n': tm_weight(counts[i])})));
 CREATE OR REPLACE MACRO tm_total(counts) AS
   coalesce(sum(list_sum(list_transform(counts, lambda amount: tm_weight(amount)))), 0);
-CREATE OR REPLACE MACRO tm_at(pairs, low, high, width, top, place) AS CASE
-  WHEN place = 0 THEN low WHEN place = top THEN high
-  ELSE least(high, greatest(low, tm_value(list_reduce(pairs, lambda a, b:
-    CASE WHEN a.n > place * width THEN a ELSE {'bin': b.bin, 'n': a.n + b.n} END).bin))) END;
-CREATE OR REPLACE MACRO tm_between(pairs, low, high, width, top, q) AS
-  tm_at(pairs, low, high, width, top, floor(q * top)) * (1 - (q * top - floor(q * top)))
-  + tm_at(pairs, low, high, width, top, ceil(q * top)) * (q * top - floor(q * top));
-CREATE OR REPLACE MACRO tm_ranked(pairs, low, high, total, width, q) AS CASE WHEN total > 0 THEN
-  tm_between(pairs, low, high, width, (total - 1) // width, q::DOUBLE) END;
+CREATE OR REPLACE MACRO tm_clamp(number, low, high) AS least(high, greatest(low, number));
+-- How much of that rank lies between the ranks a and b.
+CREATE OR REPLACE MACRO tm_share(start, a, b) AS
+  greatest(0, tm_clamp(b - start, 0, 1) - tm_clamp(a - start, 0, 1));
+-- What the ranks from a to b add. They are `low` up to x, and `high` from y on.
+CREATE OR REPLACE MACRO tm_part(s, bin, a, b, x, y) AS CASE WHEN tm_share((s).start, a, b) = 0 THEN 0
+  ELSE (s).low * tm_share((s).start, a, least(b, x))
+    + tm_clamp(tm_value(bin), (s).low, (s).high) * tm_share((s).start, greatest(a, x), least(b, y))
+    + (s).high * tm_share((s).start, greatest(a, x, y), b) END;
+-- The lambda uses only its arguments: DuckDB 1.5 gives it a struct from outside for the wrong row.
+CREATE OR REPLACE MACRO tm_mean(pairs, whole) AS list_reduce(pairs, lambda a, b: {
+  'bin': b.bin, 'n': a.n + b.n, 's': a.s,
+  'mean': a.mean + tm_part(a.s, b.bin, a.n / a.s.width, (a.n + b.n) / a.s.width,
+    (b.bin = a.s.first)::INT, a.s.ranks - (b.bin = a.s.last)::INT)
+  }, {'bin': 0, 'n': 0::BIGINT, 's': whole, 'mean': 0::DOUBLE}).mean;
+CREATE OR REPLACE MACRO tm_ranked(pairs, low, high, total, width, q) AS CASE
+  WHEN total = 0 THEN NULL WHEN q = 0 THEN low WHEN q = 1 THEN high
+  ELSE tm_clamp(tm_mean(list_sort(pairs), {
+    'low': low, 'high': high, 'first': list_min(pairs).bin, 'last': list_max(pairs).bin,
+    'width': width::DOUBLE, 'ranks': total / width, 'start': q::DOUBLE * (total / width - 1)
+  }), low, high) END;
 CREATE OR REPLACE MACRO tm_quantile(bins, counts, q) AS tm_ranked(
-  list_sort(list_concat(tm_pairs(bins, counts), tm_pairs(weighted_bins, bin_weights))),
+  list_concat(tm_pairs(bins, counts), tm_pairs(weighted_bins, bin_weights)),
   min(coalesce(value_min, value_sum)) FILTER (value_count > 0),
   max(coalesce(value_max, value_sum)) FILTER (value_count > 0),
   tm_total(counts) + tm_total(bin_weights),

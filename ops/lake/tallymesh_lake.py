@@ -12,7 +12,6 @@
 `rows` is a table of PyArrow. For a group, filter it: `rows.filter(field('country_code') == 'GB')`,
 with `field` from `pyarrow.compute`.
 """
-import bisect
 import collections
 import itertools
 import math
@@ -53,9 +52,10 @@ def value(bin):
 def quantile(rows, q):
     """The quantile `q`, from 0 to 1, as the API has it. None if there are no values.
 
-    It is linear between the closest ranks, and the first and the last rank are exact. An event that
-    stands for ten has ten ranks; where events stand for less than one on average, a rank is as wide
-    as that.
+    It is the mean of the sorted values over the one rank that begins at q * (ranks - 1). Without
+    weights, that is linear between the closest ranks. The first and the last rank are exact. An
+    event that stands for ten has ten ranks; where events stand for less than one on average, a rank
+    is as wide as that.
     """
     if not 0 <= q <= 1:
         raise ValueError(f"a quantile is between 0 and 1, not {q}")
@@ -75,16 +75,17 @@ def quantile(rows, q):
             values += count
             least = min(least, total if low is None else low)
             most = max(most, total if high is None else high)
+    if q in (0, 1):
+        return most if q else least
     bins = sorted(weights)
-    seen = list(itertools.accumulate(weights[bin] for bin in bins))
-    width = min(max(seen[-1] // values, 1), WEIGHT_ONE)
-    last = (seen[-1] - 1) // width
-
-    def at(rank):
-        if rank in (0, last):
-            return most if rank else least
-        return min(max(value(bins[bisect.bisect_right(seen, rank * width)]), least), most)
-
-    place = q * last
-    share = place - math.floor(place)
-    return at(math.floor(place)) * (1 - share) + at(math.ceil(place)) * share
+    width = min(max(sum(weights.values()) // values, 1), WEIGHT_ONE)
+    ends = [seen / width for seen in itertools.accumulate(weights[bin] for bin in bins)]
+    start = q * (ends[-1] - 1)
+    # Each value with the rank up to which it reaches.
+    parts = [(min(max(value(bin), least), most), end) for bin, end in zip(bins, ends)]
+    parts = [(least, min(ends[0], 1)), *parts[:-1], (parts[-1][0], ends[-1] - 1), (most, ends[-1])]
+    mean, covered = 0, 0
+    for number, end in parts:
+        before, covered = covered, min(max(end - start, covered), 1)
+        mean += number * (covered - before)
+    return min(max(mean, least), most)

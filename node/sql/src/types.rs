@@ -14,8 +14,8 @@ pub const JSON: &str = "tallymesh.json";
 
 /// The field names of sketches. In answers, a sketch is shown as a number.
 pub const IDENTITIES: [&str; 2] = ["coupons", "registers"];
-pub const VALUES: [&str; 7] =
-    ["bins", "counts", "weighted_bins", "weights", "least", "most", "only"];
+pub const VALUES: [&str; 8] =
+    ["bins", "counts", "weighted_bins", "weights", "least", "most", "only", "values"];
 
 /// Whether a struct is one of our sketches.
 pub fn is_sketch(fields: &Fields, names: &[&str]) -> bool {

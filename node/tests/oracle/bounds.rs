@@ -153,6 +153,9 @@ fn quantiles(matching: &[&Event], values: &Value, receipt: &Value) {
             values[label].as_f64().expect("a number"),
             receipt["error"][label].as_f64().expect("stated"),
         );
-        assert!((got - right).abs() <= error * size * (1.0 + 1e-9), "{label}: {got}, not {right}");
+        assert!(
+            (got - right).abs() <= error.min(0.01) * size * (1.0 + 1e-9),
+            "{label}: {got}, not {right}"
+        );
     }
 }

@@ -270,7 +270,10 @@ impl<'a, 'm> Checker<'a, 'm> {
                 "sessions" => error.is_some_and(|e| {
                     if sessions <= 1_024 { e == 0.0 } else { (0.0..0.03).contains(&e) }
                 }),
-                quantile if quantile.starts_with('p') => error == Some(0.01),
+                quantile if quantile.starts_with('p') => {
+                    let error_max = if query_ranges().any(is_near_zero) { 1.0 } else { 0.01 };
+                    error.is_some_and(|e| (0.01..=error_max).contains(&e))
+                }
                 _ => error.is_none(),
             };
             stated += usize::from(error.is_some());
@@ -331,6 +334,12 @@ fn compared(query_range: &Leg<'_>) -> Value {
     json!({"from": rfc3339(query_range.reading.from), "to": rfc3339(query_range.reading.to)})
 }
 
+/// Whether values can cancel out, or count as zero although they are not.
+fn is_near_zero(cell: &Cell<'_>) -> bool {
+    let has = |kind: fn(f64) -> bool| cell.values.iter().copied().any(kind);
+    (has(|v| v < 0.0) && has(|v| v > 0.0)) || has(|v| v != 0.0 && v.abs() <= 1e-9)
+}
+
 /// Checks one value. `None` if it is right.
 fn value(aggregate: &str, cell: &Cell<'_>, got: &Value, errors: &Value) -> Option<String> {
     let number = got.as_f64();
@@ -382,13 +391,17 @@ fn value(aggregate: &str, cell: &Cell<'_>, got: &Value, errors: &Value) -> Optio
             };
             let want = weighed(below, above);
             // Both quantiles are within 1 %. Values below 1e-9 count as zero.
-            let tolerance = (0.01 * (1.0 + 1e-9) * weighed(below.abs(), above.abs())).max(1e-9);
+            let size = weighed(below.abs(), above.abs());
+            // The result is within the error of the receipt, unless that is 1, which is no bound.
+            let stated = errors[quantile].as_f64().filter(|error| *error < 1.0);
+            let stated = stated.map_or(f64::INFINITY, |error| error * want.abs());
+            let tolerance = (stated.min(0.01 * size) + 1e-11 * size).max(1e-9);
             if number.is_some_and(|n| n < least.unwrap_or(n) || n > most.unwrap_or(n)) {
                 return Some(format!("{got} lies outside of all values, {least:?} to {most:?}"));
             }
             number
                 .is_none_or(|n| (n - want).abs() > tolerance)
-                .then(|| format!("{got}, should be {want} within 1 %"))
+                .then(|| format!("{got}, should be {want} within {tolerance:e}"))
         }
     }
 }

@@ -287,3 +287,38 @@ async fn a_few_events_are_flushed_within_minutes_and_health_says_when() {
     let flushed = health().await["last_flush"].as_str().expect("a time").to_owned();
     assert!(flushed > rfc3339(NOW + 4 * MINUTE), "{flushed}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_stated_error_grows_where_percentiles_cancel_out() {
+    let clock = TestClock::at(NOW);
+    let node = turned_node(&clock, |_| {}).await;
+    // 99.6 and 101.4 are in one bin, and 101.6 is in the next.
+    for (name, minutes_ago, values) in [
+        ("a", 2, &[1.0, 99.6, 500.0][..]),
+        ("b", 2, &[1.0, 101.4, 500.0]),
+        ("c", 2, &[1.0, 101.6, 500.0]),
+        ("delay", 2, &[-9.0, -6.0, 4.0, 9.0]),
+        ("swing", 3, &[1.0, 101.4, 500.0]),
+        ("swing", 2, &[-500.0, -80.0, -1.0]),
+    ] {
+        let at = NOW - minutes_ago * MINUTE;
+        let event = |value| json!({"event": name, "timestamp": at, "value": value});
+        send(&node, &values.iter().map(event).collect::<Vec<_>>()).await;
+    }
+    for (asked, percent) in [
+        ("metric=delay&agg=p50", 5.0),
+        ("metric=delay&agg=p90", 1.0),
+        ("metric=swing&agg=p50&step=1m", 1.0),
+        ("metric=swing&agg=p50&step=1m&running=2", 10.0),
+        ("formula=p50(a)/p50(b)", 2.0),
+        ("formula=p50(b)-p50(a)", 100.0),
+        ("formula=(p50(b)-p50(a))*(p50(b)-p50(a))-1", 100.0),
+        ("formula=1/(p50(c)-p50(b)-1)", 100.0),
+        ("formula=count(a)-count(b)", 0.0),
+    ] {
+        let got = node.get(&format!("/v1/query?{asked}&range=1h")).await;
+        let errors = got.body["receipt"]["error"].as_object().unwrap_or_else(|| panic!("{got:?}"));
+        let worst = errors.values().filter_map(Value::as_f64).fold(0.0, f64::max);
+        assert_eq!((worst * 100.0).round(), percent, "{asked}: {errors:?}");
+    }
+}

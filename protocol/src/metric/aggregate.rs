@@ -3,6 +3,7 @@
 //! are added to an accumulator when they are read.
 
 mod distinct;
+pub(crate) mod interval;
 mod quantiles;
 mod registers;
 #[cfg(test)]
@@ -14,6 +15,7 @@ pub use distinct::{DISTINCT_TWO_STANDARD_ERRORS, Distinct, IdentitySet, Members,
 pub use quantiles::{QUANTILE_RELATIVE_ERROR, Quantiles, bin_of, key_of_bin, value_of_bin};
 pub use registers::{Registers, coupon_of};
 
+use self::quantiles::Extremes;
 use crate::weight::{WEIGHT_ONE, events_of, weighted};
 
 /// The aggregates that a query needs, so that scans can skip the others.
@@ -235,6 +237,14 @@ impl Accumulator {
     /// The smallest and the largest value are exact.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         self.quantiles.quantile_within(q, self.min, self.max, self.value_count)
+    }
+
+    /// The largest relative error of [`Self::quantile`]. 1 means 100 % or more.
+    pub fn quantile_error(&self, q: f64) -> f64 {
+        Some(Extremes { least: self.min, most: self.max })
+            .filter(|extremes| extremes.are_near_zero())
+            .and_then(|extremes| self.quantiles.estimate(q, extremes, self.value_count))
+            .map_or(QUANTILE_RELATIVE_ERROR, |estimate| estimate.relative_error())
     }
 
     /// Sum of the weights of events that have a value.

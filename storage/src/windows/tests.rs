@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
-use tallymesh_protocol::aggregate::{Accumulator, Wants};
+use tallymesh_protocol::aggregate::{Accumulator, Wants, bin_of};
 use tallymesh_protocol::query::request::{ScanPlan, Slice};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 use tallymesh_protocol::weight::events_of;
@@ -204,19 +204,27 @@ fn expect(events: &[Row], plan: &ScanPlan, groups: &[u32]) -> BTreeMap<(u32, u32
     cells
 }
 
-/// Returns the value at a rank, where each rank spans a weight of `width`: the value of the event
-/// in which the rank begins. The last rank is the largest value, however small its weight.
-fn value_at_rank(sorted: &[(f64, u64)], rank: u128, width: u128) -> f64 {
-    let total: u128 = sorted.iter().map(|(_, weight)| u128::from(*weight)).sum();
-    if rank + 1 == total.div_ceil(width) {
-        return sorted[sorted.len() - 1].0;
+/// Returns a quantile of sorted values with their weights, and how far an answer may be from it.
+fn quantile_of(sorted: &[(f64, u64)], q: f64) -> (f64, f64) {
+    let extremes = [sorted[0], sorted[sorted.len() - 1]];
+    if q == 0.0 || q == 1.0 {
+        return (extremes[q as usize].0, 0.0);
     }
-    let mut seen = 0;
-    let found = sorted.iter().find(|(_, weight)| {
-        seen += u128::from(*weight);
-        seen > rank * width
-    });
-    found.expect("a rank that there is").0
+    let total: u64 = sorted.iter().map(|(_, weight)| weight).sum();
+    let width = (total / sorted.len() as u64).clamp(1, WEIGHT_ONE);
+    let ranks = |weight: u64| weight as f64 / width as f64;
+    let covered = |weight: u64| (ranks(weight) - q * (ranks(total) - 1.0)).clamp(0.0, 1.0);
+    let (mut seen, mut mean, mut tolerance) = (0, 0.0, 0.0);
+    for &(value, weight) in sorted {
+        let share = covered(seen + weight) - covered(seen);
+        seen += weight;
+        // An extreme that is lighter than a rank also stands for other values in its bin.
+        let light = extremes.iter().filter(|it| it.1 < width && bin_of(it.0) == bin_of(value));
+        let off = light.map(|it| (it.0 - value).abs()).fold(0.01 * value.abs(), f64::max);
+        mean += share * value;
+        tolerance += share * off * 1.01;
+    }
+    (mean, tolerance)
 }
 
 fn assert_same(got: &BTreeMap<(u32, u32), Accumulator>, want: &BTreeMap<(u32, u32), Expected>) {
@@ -250,18 +258,13 @@ fn assert_same(got: &BTreeMap<(u32, u32), Accumulator>, want: &BTreeMap<(u32, u3
         }
         let mut sorted = want.values.clone();
         sorted.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let total: u128 = sorted.iter().map(|(_, weight)| u128::from(*weight)).sum();
-        let width = (total / sorted.len().max(1) as u128).clamp(1, u128::from(WEIGHT_ONE));
         for q in [0.0, 0.5, 0.9, 1.0] {
             let got = got.quantile(q);
             assert_eq!(got.is_some(), !sorted.is_empty());
             if let Some(got) = got {
-                let position = q * (total.div_ceil(width) - 1) as f64;
-                let [below, above] = [position.floor(), position.ceil()]
-                    .map(|rank| value_at_rank(&sorted, rank as u128, width));
-                let want = below + (above - below) * position.fract();
+                let (want, tolerance) = quantile_of(&sorted, q);
                 assert!(
-                    (got - want).abs() <= 0.0101 * below.abs().max(above.abs()) + 1e-8,
+                    (got - want).abs() <= tolerance + 1e-8,
                     "q {q} of {cell:?}: {got}, not {want}; {sorted:?}"
                 );
             }

@@ -266,6 +266,8 @@ struct Values {
     bins: Quantiles,
     least: f64,
     most: f64,
+    /// Number of values, which tells how wide a rank is if weights are below 1.
+    count: u64,
 }
 
 impl Default for Values {
@@ -275,6 +277,7 @@ impl Default for Values {
             bins: Quantiles::default(),
             least: f64::INFINITY,
             most: f64::NEG_INFINITY,
+            count: 0,
         }
     }
 }
@@ -303,6 +306,8 @@ impl Values {
         weighted.into_iter().zip(weights).for_each(|(bin, weight)| {
             self.bins.add_weight(bin, (weight * MILLION).round() as u128)
         });
+        let values = sketches.column(7).as_primitive::<Int64Type>();
+        self.count += if values.is_valid(row) { values.value(row) as u64 } else { 0 };
         // A window with a single value stores it only as the sum.
         if let (Some(least), Some(most)) = (number(4).or(number(6)), number(5).or(number(6))) {
             self.add_bounds(least, most);
@@ -310,12 +315,10 @@ impl Values {
     }
 
     fn value(&self, rank: f64) -> Option<f64> {
-        let value = match rank {
-            0.0 if self.least.is_finite() => self.least,
-            1.0 if self.most.is_finite() => self.most,
-            rank => self.bins.quantile(rank)?,
-        };
-        Some(if self.least <= self.most { value.clamp(self.least, self.most) } else { value })
+        if self.least > self.most {
+            return self.bins.quantile(rank);
+        }
+        self.bins.quantile_within(rank, self.least, self.most, self.count)
     }
 }
 
@@ -336,6 +339,7 @@ impl Accumulator for Values {
         {
             self.bins.add(bin_of(number), 1);
             self.add_bounds(number, number);
+            self.count += 1;
         }
         Ok(())
     }
@@ -354,7 +358,8 @@ impl Accumulator for Values {
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        let mut bytes = [self.least.to_le_bytes(), self.most.to_le_bytes()].concat();
+        let mut bytes =
+            [self.least.to_le_bytes(), self.most.to_le_bytes(), self.count.to_le_bytes()].concat();
         let counted = self.bins.bins().map(|(bin, count)| (bin, 0u8, u128::from(count)));
         for (bin, is_weight, count) in
             counted.chain(self.bins.weights().map(|(bin, weight)| (bin, 1, weight)))
@@ -368,10 +373,12 @@ impl Accumulator for Values {
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
         for state in states[0].as_binary::<i32>().iter().flatten() {
-            let (bounds, bins) = state.split_first_chunk::<16>().ok_or_else(cut_off)?;
+            let (bounds, rest) = state.split_first_chunk::<16>().ok_or_else(cut_off)?;
             let [least, most] =
                 [0, 8].map(|at| f64::from_le_bytes(std::array::from_fn(|byte| bounds[at + byte])));
             self.add_bounds(least, most);
+            let (count, bins) = rest.split_first_chunk().ok_or_else(cut_off)?;
+            self.count += u64::from_le_bytes(*count);
             for part in bins.as_chunks::<21>().0 {
                 let bin = i32::from_le_bytes(std::array::from_fn(|byte| part[byte]));
                 let count = u128::from_le_bytes(std::array::from_fn(|byte| part[5 + byte]));

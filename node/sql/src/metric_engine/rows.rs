@@ -193,6 +193,9 @@ impl<'a> Rows<'a> {
             bounds(|values| values.min),
             bounds(|values| values.max),
             bounds(|values| values.sum),
+            Arc::new(Int64Array::from_iter_values(
+                self.cells().map(|cell| cell.values.value_count as i64),
+            )),
         ];
         Ok(Arc::new(StructArray::try_new(fields.clone(), columns, None)?))
     }

@@ -109,6 +109,7 @@ const OF_WINDOWS: [ColumnSpec; 16] = [
             "value_min",
             "value_max",
             "value_sum",
+            "value_count",
         ]),
         "for quantile(value, 0.95), over any rows; by itself the median",
     ),

@@ -1,21 +1,26 @@
 //! Quantiles by DDSketch (Masson, Rim, Lee: "DDSketch", VLDB 2019) with alpha 0.01: values are
 //! counted in logarithmic bins, so that every quantile is within 1 % of the true value. The
-//! exception is values between -1e-9 and 1e-9, which all count as zero.
+//! exceptions are values between -1e-9 and 1e-9, which all count as zero, and quantiles between a
+//! negative and a positive value.
 //!
 //! The mapping from values to bins is that of the crate `sketches-ddsketch` with its default
 //! configuration. Windows store bins, not sketch objects. Unlike that crate we never collapse bins:
 //! the whole range of `f64` has some 73 000 bins, which bounds a cell.
 
 mod bins;
+mod estimate;
 
 use std::sync::LazyLock;
 
 use sketches_ddsketch::Config;
 
 pub use bins::Quantiles;
+pub(super) use estimate::Extremes;
 
-/// Maximum relative error of a quantile, apart from values that count as zero.
+/// Maximum relative error of a quantile, unless it is near zero.
 pub const QUANTILE_RELATIVE_ERROR: f64 = 0.01;
+/// The largest magnitude that counts as zero.
+const ZERO_MAX: f64 = 1e-9;
 
 /// Number of leading mantissa bits that select an entry of the logarithm table.
 const TABLE_BITS: u32 = 7;
@@ -81,7 +86,7 @@ impl Mapping {
 pub fn bin_of(value: f64) -> i32 {
     let mapping = &*MAPPING;
     let magnitude = value.abs();
-    if magnitude <= mapping.config.min_possible() {
+    if magnitude <= ZERO_MAX {
         return 0;
     }
     let bin = (mapping.key(magnitude) - mapping.key_min + 1).max(1);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use hashbrown::HashMap;
 
 use super::{Merged, compare_groups, too_many_cells};
-use crate::aggregate::{Accumulator, QUANTILE_RELATIVE_ERROR};
+use crate::aggregate::Accumulator;
 use crate::error::Problem;
 use crate::limits::ANSWER_CELLS_MAX;
 use crate::query::GroupKey;
@@ -391,9 +391,6 @@ fn relative_error(
     earlier: Option<&Merged>,
 ) -> Option<f64> {
     let least = error_of(aggregate, &Accumulator::default())?;
-    if matches!(aggregate, Aggregate::Quantile { .. }) {
-        return Some(least);
-    }
     let of = |merged: &Merged| match &merged.figures {
         Some(figures) => figures.error(at),
         None => merged
@@ -410,7 +407,7 @@ pub(super) fn error_of(aggregate: &Aggregate, cell: &Accumulator) -> Option<f64>
     match aggregate {
         Aggregate::Users | Aggregate::Unique => Some(cell.users.relative_error()),
         Aggregate::Sessions => Some(cell.sessions.relative_error()),
-        Aggregate::Quantile { .. } => Some(QUANTILE_RELATIVE_ERROR),
+        Aggregate::Quantile { q, .. } => Some(cell.quantile_error(*q)),
         Aggregate::Count | Aggregate::Events | Aggregate::People => None,
         Aggregate::Sum | Aggregate::Min | Aggregate::Max | Aggregate::Avg | Aggregate::Last => None,
     }

@@ -3,6 +3,7 @@
 use super::rows::{error_of, value_of};
 use super::{Cell, Merged, too_many_cells};
 use crate::aggregate::Accumulator;
+use crate::aggregate::interval::Interval;
 use crate::error::Problem;
 use crate::limits::RUNNING_CELLS_MAX;
 use crate::query::request::{Aggregate, Running};
@@ -16,6 +17,13 @@ pub struct Figures {
     errors: Vec<Option<f64>>,
 }
 
+/// The value of an aggregate in one step, with its relative error.
+#[derive(Clone, Copy)]
+struct Step {
+    value: f64,
+    error: f64,
+}
+
 impl Figures {
     pub(super) fn value(&self, cell: usize, aggregate: usize) -> Option<f64> {
         self.values.get(cell * self.errors.len() + aggregate).copied().flatten()
@@ -23,6 +31,23 @@ impl Figures {
 
     pub(super) fn error(&self, aggregate: usize) -> Option<f64> {
         self.errors.get(aggregate).copied().flatten()
+    }
+
+    /// Allows for the errors of a cell.
+    fn note(&mut self, aggregates: &[Aggregate], values: &Accumulator) {
+        for (error, aggregate) in self.errors.iter_mut().zip(aggregates) {
+            *error = error.zip(error_of(aggregate, values)).map(|(one, other)| one.max(other));
+        }
+    }
+
+    /// Returns the average of each aggregate over `steps`, and allows for its error.
+    fn averages(&mut self, steps: &[Vec<Option<Step>>]) -> Vec<Option<f64>> {
+        let of = |(at, error): (usize, &mut Option<f64>)| {
+            let known = steps.iter().filter_map(|step| step[at]);
+            *error = error.map(|error| error.max(error_of_cancelling(known.clone())));
+            average(known.map(|step| step.value))
+        };
+        self.errors.iter_mut().enumerate().map(of).collect()
     }
 }
 
@@ -61,11 +86,6 @@ impl Merged {
             values: Vec::new(),
             errors: aggregates.iter().map(|a| error_of(a, &Accumulator::default())).collect(),
         };
-        let mut note = |values: &Accumulator| {
-            for (error, aggregate) in figures.errors.iter_mut().zip(aggregates) {
-                *error = error.zip(error_of(aggregate, values)).map(|(one, other)| one.max(other));
-            }
-        };
         let mut of_groups: Vec<Vec<Cell>> = vec![Vec::new(); self.groups.len()];
         for cell in std::mem::take(&mut self.cells) {
             of_groups[cell.group as usize].push(cell);
@@ -76,7 +96,7 @@ impl Merged {
         for (group, cells) in (0..).zip(of_groups) {
             let mut cells = cells.into_iter().peekable();
             let mut total = Accumulator::default();
-            let mut before: Vec<Vec<Option<f64>>> = Vec::new();
+            let mut before: Vec<Vec<Option<Step>>> = Vec::new();
             for bucket in 0..begun {
                 let cell = cells.next_if(|cell| cell.bucket == bucket).map(|cell| cell.values);
                 let count = cell.as_ref().map_or(0, |values| values.count);
@@ -85,7 +105,7 @@ impl Merged {
                         if let Some(values) = &cell {
                             total.merge(values);
                             total.materialize();
-                            note(&total);
+                            figures.note(aggregates, &total);
                         }
                         let is_known = is_complete || total.count > 0;
                         aggregates.iter().map(|a| known(a, &total).filter(|_| is_known)).collect()
@@ -93,17 +113,13 @@ impl Merged {
                     Running::Average { steps } => {
                         let is_known = is_complete || cell.is_some();
                         let values = cell.unwrap_or_default();
-                        note(&values);
-                        before.push(
-                            aggregates
-                                .iter()
-                                .map(|a| known(a, &values).filter(|_| is_known))
-                                .collect(),
-                        );
-                        let last = &before[before.len().saturating_sub(steps.into())..];
-                        (0..aggregates.len())
-                            .map(|at| average(last.iter().filter_map(|values| values[at])))
-                            .collect()
+                        figures.note(aggregates, &values);
+                        let step_of = |aggregate| {
+                            let value = known(aggregate, &values).filter(|_| is_known)?;
+                            Some(Step { value, error: error_of(aggregate, &values).unwrap_or(0.0) })
+                        };
+                        before.push(aggregates.iter().map(step_of).collect());
+                        figures.averages(&before[before.len().saturating_sub(steps.into())..])
                     }
                 };
                 if let Some(step) = bucket.checked_sub(lead) {
@@ -126,6 +142,18 @@ impl Merged {
 fn known(aggregate: &Aggregate, values: &Accumulator) -> Option<f64> {
     value_of(aggregate, values)
         .or_else(|| (aggregate.has_zero() && values.value_count == 0).then_some(0.0))
+}
+
+/// The relative error of the average of steps with different signs. 0 for other steps, whose average
+/// is no further off than the worst of them.
+fn error_of_cancelling(steps: impl Iterator<Item = Step> + Clone) -> f64 {
+    let values = steps.clone().map(|step| step.value);
+    if values.clone().all(|value| value >= 0.0) || values.clone().all(|value| value <= 0.0) {
+        return 0.0;
+    }
+    let bounds = steps.map(|step| Interval::around(step.value, step.error));
+    let total = bounds.fold(Interval::exact(0.0), |total, one| total.combine(one, |a, b| a + b));
+    total.relative_error(values.sum())
 }
 
 /// The average of the known values.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{PreparedQuery, QueryRange, too_many_rows};
+use crate::aggregate::interval::{ERROR_MAX, Interval};
 use crate::error::{ErrorCode, Problem};
 use crate::limits::ROWS_MAX;
 use crate::query::answer::{Answer, Compared, Receipt, Row};
@@ -23,6 +24,17 @@ struct Source<'f> {
     aggregate: &'f Aggregate,
     /// Whether a group that the answer lacks may be in its `__other__`.
     has_overflow: bool,
+}
+
+impl Source<'_> {
+    /// Where the true value lies. Distinct counts are whole numbers, so 5 users within 1 % are 5.
+    fn bounds(&self, value: f64, error: f64) -> Interval {
+        let bounds = Interval::around(value, error);
+        if matches!(self.aggregate, Aggregate::Quantile { .. }) || value.fract() != 0.0 {
+            return bounds;
+        }
+        Interval { low: bounds.low.ceil().min(value), high: bounds.high.floor().max(value) }
+    }
 }
 
 /// The values of one row: those of the requested range, or of the range it is compared with.
@@ -112,8 +124,9 @@ pub(crate) fn combine(
                 values[at].map(|value| Figure { value, error: value.abs() * errors[at] })
             };
             let result = is_whole.then(|| formula.expression.evaluate(&figure)).flatten();
-            if let Some(Figure { value, error }) = result.filter(|figure| figure.value != 0.0) {
-                worst = worst.max(error / value.abs());
+            if let Some(result) = result {
+                let bounds = |at: usize| sources[at].bounds(values[at].unwrap_or(0.0), errors[at]);
+                worst = worst.max(relative_error(result, formula.expression.bounds(&bounds)));
             }
             let scale = if formula.unit.as_deref() == Some("%") { 100.0 } else { 1.0 };
             let mut all: Values =
@@ -196,6 +209,13 @@ fn place<'r>(row: &'r Row, names: &[String]) -> Place<'r> {
         names.iter().map(value).map(|v| (v.is_none(), v.unwrap_or_default())).collect()
     };
     (row.time.as_deref(), row.rest, values)
+}
+
+/// The error of a result. That of the figure counts too, so that estimates never appear exact
+/// because their bounds were rounded.
+fn relative_error(Figure { value, error }: Figure, bounds: Interval) -> f64 {
+    let of_figure = if value == 0.0 { 0.0 } else { error / value.abs() };
+    bounds.relative_error(value).max(of_figure).min(ERROR_MAX)
 }
 
 fn error_of(receipt: &Receipt, aggregate: &Aggregate) -> f64 {

@@ -11,6 +11,7 @@ mod read;
 use std::fmt;
 
 use super::Aggregate;
+use crate::aggregate::interval::Interval;
 use crate::filter::Filter;
 
 /// Default name of a formula's value.
@@ -137,6 +138,25 @@ impl Expression {
             }
         };
         Some(figure).filter(|figure| figure.value.is_finite())
+    }
+
+    /// Where the true value lies. The error of a [`Figure`] only holds while it is small beside
+    /// each factor and divisor.
+    pub(crate) fn bounds(&self, operand: &dyn Fn(usize) -> Interval) -> Interval {
+        match self {
+            Self::Number(value) => Interval::exact(*value),
+            Self::Operand(at) => operand(*at),
+            Self::Negative(of) => Interval::exact(0.0).combine(of.bounds(operand), |a, b| a - b),
+            Self::Of(left, operator, right) => {
+                let (a, b) = (left.bounds(operand), right.bounds(operand));
+                match operator {
+                    Operator::Plus => a.combine(b, |a, b| a + b),
+                    Operator::Minus => a.combine(b, |a, b| a - b),
+                    Operator::Times => a.combine(b, |a, b| a * b),
+                    Operator::By => a.divided_by(b),
+                }
+            }
+        }
     }
 }
 

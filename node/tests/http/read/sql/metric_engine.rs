@@ -304,3 +304,17 @@ async fn events_are_counted_as_files_have_them() {
     .await;
     assert_eq!(same(by_event).await["rows"], json!([["buy", 1, 0]]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quantiles_of_weights_below_one_are_those_of_the_query_api() {
+    let Some(node) = node(|_| {}).await else { return };
+    let sent: Vec<Value> =
+        (1..=100).map(|value| json!({"event": "light", "value": value, "weight": 0.01})).collect();
+    assert!(node.post_json("/v1/events", &json!(sent)).await.is_ok());
+    let got = node.get("/v1/query?metric=light&agg=p90&range=1h").await;
+    let right = got.body["data"][0]["values"]["p90"].as_f64().expect("a number");
+    assert!((right / 90.1 - 1.0).abs() <= 0.01, "{right}");
+    for got in both(&node, "select quantile(value, 0.9) from rollups_1m").await {
+        assert_eq!(got.body["rows"][0][0].as_f64(), Some(right), "{got:?}");
+    }
+}

@@ -5,9 +5,9 @@ pub(super) mod weights;
 
 use std::collections::BTreeMap;
 
-use super::value_of_bin;
+use super::estimate::{Estimate, Extremes};
 use crate::weight::WEIGHT_ONE;
-use weights::by_ranks;
+use weights::ends_in_ranks;
 
 /// Maximum number of bins that a sorted list may grow to.
 const LISTED_BINS_MAX: usize = 32;
@@ -265,44 +265,21 @@ impl Quantiles {
 
     /// Like [`Self::quantile`], for when the minimum and maximum are known: quantiles 0 and 1 are
     /// exact, and no result lies outside them. `values` is the number of values, or 0 if unknown.
-    pub(crate) fn quantile_within(
-        &self,
-        q: f64,
-        least: f64,
-        most: f64,
-        values: u64,
-    ) -> Option<f64> {
+    pub fn quantile_within(&self, q: f64, least: f64, most: f64, values: u64) -> Option<f64> {
+        Some(self.estimate(q, Extremes { least, most }, values)?.value())
+    }
+
+    pub(crate) fn estimate(&self, q: f64, extremes: Extremes, values: u64) -> Option<Estimate> {
         if self.weights.is_some() {
-            return by_ranks(self, values).quantile_within(q, least, most, values);
+            let ends = ends_in_ranks(self, values);
+            return Estimate::of(q, ends.iter().copied(), ends.last()?.1, extremes);
         }
-        let last = self.count.checked_sub(1)?;
-        let position = q * last as f64;
-        // With more ranks than a double can represent exactly, `position` may be rounded up beyond
-        // the last rank, so clamp it.
-        let (below, share) = ((position.floor() as u64).min(last), position.fract());
-        let above = if share > 0.0 { (below + 1).min(last) } else { below };
-        let value = |rank: u64, bin: i32| match rank {
-            0 if least.is_finite() => least,
-            rank if rank == last && most.is_finite() => most,
-            _ => value_of_bin(bin).max(least).min(most),
-        };
-        let (mut seen, mut lower) = (0, None);
-        for (bin, count) in self.bins() {
+        let mut seen = 0;
+        let ends = self.bins().map(|(bin, count)| {
             seen += count;
-            if lower.is_none() && seen > below {
-                lower = Some(value(below, bin));
-            }
-            if seen > above {
-                let (lower, upper) = (lower?, value(above, bin));
-                // The usual form, `lower + (upper - lower) * share`, could overflow.
-                return Some(if share > 0.0 {
-                    (lower * (1.0 - share) + upper * share).max(lower).min(upper)
-                } else {
-                    lower
-                });
-            }
-        }
-        None
+            (bin, seen as f64)
+        });
+        Estimate::of(q, ends, self.count as f64, extremes)
     }
 }
 

@@ -1,30 +1,26 @@
-//! Converts the weights of events into plain counts per bin, so that quantiles can be computed as
-//! if there were no weights.
+//! Converts the weights of events into ranks, over which quantiles are computed.
 
 use std::collections::BTreeMap;
 
 use crate::metric::aggregate::quantiles::Quantiles;
 use crate::weight::WEIGHT_ONE;
 
-/// Converts weights into plain counts: an event with weight 3 takes up three ranks. If the average
-/// weight is below 1, one rank corresponds to that average instead, so that giving all events such
-/// a weight does not change a quantile. `values` is the number of events, or 0 if unknown.
-pub(crate) fn by_ranks(sketch: &Quantiles, values: u64) -> Quantiles {
+/// Each bin with the number of ranks up to its end: an event with weight 2.5 takes up 2.5 ranks. If
+/// the average weight is below 1, one rank is as wide as that, so that giving all events such a
+/// weight does not change a quantile. `values` is the number of events, or 0 if unknown.
+pub(super) fn ends_in_ranks(sketch: &Quantiles, values: u64) -> Vec<(i32, f64)> {
     let mut all: BTreeMap<i32, u128> = sketch.weights().collect();
     sketch.bins().for_each(|(bin, count)| {
         *all.entry(bin).or_default() += u128::from(count) * u128::from(WEIGHT_ONE)
     });
     let width =
         (all.values().sum::<u128>() / u128::from(values.max(1))).clamp(1, u128::from(WEIGHT_ONE));
-    let (mut seen, mut ranks) = (0, 0);
-    let ranked = all.into_iter().filter_map(|(bin, weight)| {
+    let mut seen = 0;
+    let ends = all.into_iter().map(|(bin, weight)| {
         seen += weight;
-        // The number of ranks that begin before the end of this bin.
-        let end = u64::try_from(u128::div_ceil(seen, width)).unwrap_or(u64::MAX);
-        let own = end - std::mem::replace(&mut ranks, end);
-        (own > 0).then_some((bin, own))
+        (bin, seen as f64 / width as f64)
     });
-    Quantiles::of_ascending(ranked.collect())
+    ends.collect()
 }
 
 #[cfg(test)]
@@ -91,11 +87,27 @@ mod tests {
     }
 
     #[test]
-    fn extreme_weights_saturate_only_the_ranks() {
+    fn a_sliver_of_weight_barely_moves_a_quantile_while_the_mean_weight_exceeds_one() {
+        let plain = [1.0, 10.0, 100.0, 1_000.0].map(|value| (value, 2 * WEIGHT_ONE));
+        for extra in [-1e6, 1.0, 50.0, 1e6] {
+            let with = of(&[&plain[..], &[(extra, 1)]].concat());
+            for q in [0.05, 0.5, 0.75, 0.95] {
+                let [got, right] = [&with, &of(&plain)].map(|all| all.quantile(q).expect("values"));
+                assert!(
+                    (got / right - 1.0).abs() < 0.011,
+                    "q {q} with {extra}: {got}, not {right}"
+                );
+            }
+            assert_eq!((with.quantile(0.0), with.quantile(1.0)), (Some(with.min), Some(with.max)));
+        }
+    }
+
+    #[test]
+    fn extreme_weights_still_have_quantiles() {
         let mut sketch = Quantiles::default();
         sketch.add_weight(3, u128::MAX >> 1);
         sketch.add_weight(5, 1);
-        assert_eq!(by_ranks(&sketch, 2).bins().next(), Some((3, u64::MAX)));
-        assert_eq!(sketch.quantile(1.0), Some(value_of_bin(3)));
+        assert_eq!(sketch.quantile(0.999), Some(value_of_bin(3)));
+        assert_eq!(sketch.quantile(1.0), Some(value_of_bin(5)));
     }
 }
