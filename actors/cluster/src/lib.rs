@@ -400,24 +400,19 @@ impl Cluster {
             && self.connected().contains(&member)
     }
 
-    /// A reachable replica that is not the leader. This node's own is preferred.
+    /// A reachable replica that is not the leader. Of those with the best access to the history
+    /// store, this node's own is preferred.
     pub fn follower(&self, shard: ShardId, leader: u64) -> Option<u64> {
-        if self.inner.me != leader
-            && self.replica(shard).is_some()
-            && !self.has_diverged(shard, self.inner.me)
-        {
-            return Some(self.inner.me);
-        }
-        let connected = self.connected();
+        let (me, connected, health) = (self.inner.me, self.connected(), self.store_health());
+        let own = self.replica(shard).map(|_| me);
         let state = self.state();
         let replicas = &state.placement.get(usize::from(shard.0))?.replicas;
-        let may_answer = |member: &u64| {
-            *member != leader && *member != self.inner.me && connected.contains(member)
-        };
-        replicas
-            .iter()
-            .copied()
-            .find(|member| may_answer(member) && !self.has_diverged(shard, *member))
+        let others =
+            replicas.iter().copied().filter(|member| *member != me && connected.contains(member));
+        own.into_iter()
+            .chain(others)
+            .filter(|member| *member != leader && !self.has_diverged(shard, *member))
+            .min_by_key(|member| health.get(member).copied().unwrap_or_default())
     }
 
     /// Waits until the replica here has applied everything that the leader had committed when this

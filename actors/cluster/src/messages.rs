@@ -112,7 +112,8 @@ pub enum Ask {
     /// [`tallymesh_storage::shard::changes::Changes`].
     Changes { shard: u16, since: u64 },
     /// Searches the events of a shard. Answered by
-    /// [`tallymesh_protocol::query::events::FoundEvents`] or a problem.
+    /// [`tallymesh_protocol::query::events::FoundEvents`] or a problem. An older build searches
+    /// only if it leads the shard.
     Events { shard: u16, asked: Box<ShardEventsQuery> },
     /// Asks for the events of a shard, ordered by person. Answered by
     /// [rows](tallymesh_protocol::query::journeys::encode_rows) or a problem.

@@ -37,7 +37,7 @@ use tokio::sync::Semaphore;
 pub use actors::SHARDS;
 pub use cluster_context::ClusterContext;
 pub use health::{disk_hangs_for, log_waits};
-pub use history::{HistoryReader, HistoryStatus, OtherCopies, Unread};
+pub use history::{HistoryReader, HistoryStatus, OtherCopies, Unread, lacks_file};
 pub use lifecycle::rebuild::Rebuild;
 pub use lifecycle::salvage::{SalvagedLog, SalvagedShard};
 pub use lifecycle::{RemovedReplicas, save_now};

@@ -1,5 +1,6 @@
 //! Scatter-gather queries over all shards.
 
+mod attempt;
 pub(super) mod audit;
 mod cardinality;
 mod changes;
@@ -11,14 +12,14 @@ mod tables;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use tallymesh_cluster::messages::Ask;
 use tallymesh_cluster::{Cluster, Route};
-use tallymesh_peer::RpcKind;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::request::{Partial, ShardQuery};
 use tallymesh_protocol::tenant::Tenant;
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 
 use super::ShardRouter;
 use super::scatter::{Round, Rounds, is_unavailable, no_leader};
+use attempt::Attempt;
 
 /// Returns how long to wait for a shard that has no leader. Waiting is worthwhile if the whole
 /// query would otherwise fail.
@@ -41,6 +43,13 @@ const fn leader_wait(partial: Partial) -> Duration {
 
 /// After this time without an answer, followers are queried as well as the leader.
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
+
+/// Waits for followers after their leader has failed. They get half of the time that is left, so that
+/// one which hangs leaves time for a partial answer.
+async fn wait_for_followers<T: Default>(deadline: Instant, answers: impl Future<Output = T>) -> T {
+    let left = deadline.saturating_duration_since(Instant::now());
+    tokio::time::timeout(left / 2, answers).await.unwrap_or_default()
+}
 
 impl ShardRouter {
     /// Queries every shard. Each answer includes every write that was acknowledged before the call.
@@ -85,82 +94,27 @@ impl ShardRouter {
         let requests = shards.into_iter().map(|shard| (shard, shard));
         let mut rounds =
             Rounds::<ShardId, ShardAnswer>::new(requests, Backoff::query(), give_up, deadline);
-        while let Some(Round { here, there, nowhere }) =
+        while let Some(Round { here, mut there, nowhere }) =
             rounds.next_round(|shard| cluster.route(shard), is_unavailable).await
         {
             rounds.answers.extend(nowhere.into_iter().map(|shard| (shard, Err(no_leader(shard)))));
-            let left = deadline.saturating_duration_since(Instant::now());
-            let theirs = there.iter().map(|(member, shards)| async {
-                let answers = self.query_hedged(cluster, *member, shards, &query, deadline).await;
-                answered.fetch_add(
-                    answers.iter().filter(|(_, answer)| answer.is_ok()).count() as u32,
-                    Ordering::Relaxed,
-                );
-                answers
-            });
-            let mine =
-                self.local().query(self, &here, query.clone(), left, false, answered.clone());
-            let (mine, theirs) = tokio::join!(mine, join_all(theirs));
-            rounds.answers.extend(mine.answers.into_iter().chain(theirs.into_iter().flatten()));
+            there.entry(cluster.me()).or_default().extend(here);
+            let attempt = Attempt {
+                router: self,
+                cluster,
+                query: &query,
+                earlier: &rounds.answers,
+                answered: &answered,
+                give_up,
+                deadline,
+            };
+            let asked: Vec<_> =
+                there.iter().map(|(leader, shards)| attempt.run(*leader, shards).boxed()).collect();
+            let answers = join_all(asked).await;
+            rounds.answers.extend(answers.into_iter().flatten());
         }
         // The answers show the state at the start of the query or later.
         ShardAnswers { answers: rounds.answers.into_iter().collect(), freshness: began.elapsed() }
-    }
-
-    /// Queries the leader and, if it is slow, also followers that are up to date.
-    async fn query_hedged(
-        &self,
-        cluster: &Cluster,
-        member: u64,
-        shards: &[ShardId],
-        query: &Arc<ShardQuery>,
-        deadline: Instant,
-    ) -> Vec<(ShardId, ShardAnswer)> {
-        let first = self.query_remote(cluster, member, shards, query, RpcKind::Query, deadline);
-        tokio::pin!(first);
-        if let Ok(answers) = tokio::time::timeout(HEDGE_AFTER, &mut first).await {
-            return answers;
-        }
-        let second = self.query_followers(cluster, member, shards, query, deadline);
-        tokio::pin!(second);
-        let is_whole =
-            |answers: &[(ShardId, ShardAnswer)]| answers.iter().all(|(_, answer)| answer.is_ok());
-        tokio::select! {
-            answers = &mut first => answers,
-            answers = &mut second => if is_whole(&answers) { answers } else { first.await },
-        }
-    }
-
-    async fn query_followers(
-        &self,
-        cluster: &Cluster,
-        leader: u64,
-        shards: &[ShardId],
-        query: &Arc<ShardQuery>,
-        deadline: Instant,
-    ) -> Vec<(ShardId, ShardAnswer)> {
-        let mut by_member: BTreeMap<u64, Vec<ShardId>> = BTreeMap::new();
-        for shard in shards {
-            by_member
-                .entry(cluster.follower(*shard, leader).unwrap_or(leader))
-                .or_default()
-                .push(*shard);
-        }
-        let asked = by_member.iter().map(|(member, shards)| async move {
-            if *member == cluster.me() {
-                let left = deadline.saturating_duration_since(Instant::now());
-                // These answers do not count towards the query's progress, because the leader's
-                // answer may be used instead.
-                self.local()
-                    .query(self, shards, query.clone(), left, true, Arc::default())
-                    .await
-                    .answers
-            } else {
-                self.query_remote(cluster, *member, shards, query, RpcKind::FollowerQuery, deadline)
-                    .await
-            }
-        });
-        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// All event names that a tenant has ever sent, for the catalogue and `did_you_mean`. Defined

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tallymesh_protocol::hash::ShardId;
 
 use crate::Cluster;
 
@@ -142,6 +143,16 @@ impl Cluster {
             .present()
             .filter_map(|(member, _)| Some((member, report_of(member)?.health)))
             .collect()
+    }
+
+    /// Whether a member last reported that it cannot use the store.
+    pub fn store_fails_on(&self, member: u64) -> bool {
+        self.store_health().get(&member).is_some_and(|health| *health >= StoreHealth::Failing)
+    }
+
+    /// Like [`Self::follower`], but `None` if the store is known to fail on all of them.
+    pub fn follower_with_store(&self, shard: ShardId, leader: u64) -> Option<u64> {
+        self.follower(shard, leader).filter(|member| !self.store_fails_on(*member))
     }
 
     /// Whether at least half of the members know of a store. With fewer, no file moves there.

@@ -37,6 +37,20 @@ const ROUND_BYTES_MAX: u64 = 64 << 20;
 /// How long a search that has the file it needs waits for those that it reads ahead.
 const READ_AHEAD_WAIT_MAX: Duration = Duration::from_secs(1);
 
+// Other nodes, also of other builds, recognise a file that could not be fetched by these words.
+const RANGE_UNREAD: &str = "a part of the range is in a file that cannot be read now";
+const EVENTS_UNREAD: &str = "some of the events are in a file that cannot be read now";
+
+/// Whether a replica failed to fetch a file that another one may be able to read. A file that is
+/// reported as archived is so for all of them.
+pub fn lacks_file<T>(answer: &Result<T, Problem>) -> bool {
+    answer.as_ref().is_err_and(|problem| {
+        let detail = &problem.detail;
+        (detail.starts_with(RANGE_UNREAD) || detail.starts_with(EVENTS_UNREAD))
+            && !gap::is_offered(problem)
+    })
+}
+
 /// The replicas of shards on other nodes.
 pub trait OtherCopies: Send + Sync {
     /// Fetches another node's copy of a shard file that is damaged on this node. Returns the first
@@ -235,9 +249,7 @@ impl LocalShards {
                 reader.fetch(others, kept).await.map(Opened::Windows)
             };
             let opened = opened.or_else(|Unread { why, restore }| {
-                let problem = unavailable(format!(
-                    "a part of the range is in a file that cannot be read now: {why}"
-                ));
+                let problem = unavailable(format!("{RANGE_UNREAD}: {why}"));
                 match restore {
                     Some(restore) if allows_gaps => Ok(Opened::Archived { restore }),
                     Some(_) => Err(gap::offer(problem)),
@@ -264,11 +276,10 @@ impl LocalShards {
         let reader = self.inner.history.get().ok_or_else(|| {
             unavailable("some of the events are in files, which this node cannot read yet")
         })?;
-        let open = reader.fetch_raw(others, kept).await.map_err(|detail| {
-            unavailable(format!(
-                "some of the events are in a file that cannot be read now: {detail}"
-            ))
-        })?;
+        let open = reader
+            .fetch_raw(others, kept)
+            .await
+            .map_err(|detail| unavailable(format!("{EVENTS_UNREAD}: {detail}")))?;
         Ok((kept.file.name.clone(), open))
     }
 

@@ -1,7 +1,9 @@
 //! Finds raw events in all shards.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use tallymesh_cluster::Cluster;
 use tallymesh_cluster::messages::{self, Ask};
@@ -9,10 +11,10 @@ use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::events::{FoundEvents, ShardEventsQuery};
 use tallymesh_protocol::query::request::Partial;
-use tallymesh_replica::local::unavailable;
+use tallymesh_replica::local::{lacks_file, unavailable};
 use tokio::time::Instant;
 
-use super::leader_wait;
+use super::{HEDGE_AFTER, leader_wait, wait_for_followers};
 use crate::router::ShardRouter;
 use crate::router::scatter::{Leader, retry_until_led};
 
@@ -31,18 +33,69 @@ impl ShardRouter {
         let give_up = Instant::now() + leader_wait(partial).min(timeout);
         let ask = |shard: u16| async move {
             let shard = ShardId(shard);
-            (shard, retry_until_led(give_up, || self.find_in(shard, asked, until)).await)
+            let is_repeated = AtomicBool::new(false);
+            let find = || self.find_in(shard, asked, &is_repeated, give_up, until);
+            (shard, retry_until_led(give_up, find).await)
         };
         join_all((0..self.shards()).map(ask)).await
     }
 
-    async fn find_in(&self, shard: ShardId, asked: &ShardEventsQuery, until: Instant) -> Found {
-        match self.leader(shard)? {
-            Leader::Here => self.local().events(self, shard, asked.clone(), until).await,
-            Leader::There(cluster, member) => {
-                events_remote(cluster, member, shard, asked, until).await
+    /// Asks the leader. If it lacks a file, or is slow while its store is known to fail, a follower
+    /// is asked too, once in a search. If both fail, the leader's error stays.
+    async fn find_in(
+        &self,
+        shard: ShardId,
+        asked: &ShardEventsQuery,
+        is_repeated: &AtomicBool,
+        give_up: Instant,
+        until: Instant,
+    ) -> Found {
+        let Some(cluster) = self.cluster() else {
+            return self.local().events(self, shard, asked.clone(), until).await;
+        };
+        let leader = match self.leader(shard)? {
+            Leader::Here => cluster.me(),
+            Leader::There(_, member) => member,
+        };
+        let find_on = |member: u64| {
+            if member == cluster.me() {
+                self.local().events(self, shard, asked.clone(), until).boxed()
+            } else {
+                events_remote(cluster, member, shard, asked, until).boxed()
             }
+        };
+        let mut first = find_on(leader);
+        let second = async {
+            let follower = cluster.follower_with_store(shard, leader)?;
+            if is_repeated.swap(true, Ordering::Relaxed) {
+                return None;
+            }
+            find_on(follower).await.ok()
+        };
+        tokio::pin!(second);
+        let unhedged = match tokio::time::timeout(HEDGE_AFTER, &mut first).await {
+            Ok(found) => Some(found),
+            Err(_) if cluster.store_fails_on(leader) => None,
+            Err(_) => Some(first.as_mut().await),
+        };
+        let found = match unhedged {
+            // The follower only takes the place of another attempt.
+            Some(found) if Instant::now() >= give_up => return found,
+            Some(found) => found,
+            None => tokio::select! {
+                found = &mut first => found,
+                other = &mut second => match other {
+                    Some(other) => return Ok(other),
+                    None => return first.await,
+                },
+            },
+        };
+        if lacks_file(&found)
+            && let Some(other) = wait_for_followers(until, second).await
+        {
+            return Ok(other);
         }
+        found
     }
 }
 

@@ -80,9 +80,15 @@ impl Node {
 
     /// Starts three nodes with replicas of one shard. The first is its preferred leader.
     pub async fn trio(store: &Path) -> Vec<Self> {
+        Self::trio_with(store, &|_| ()).await
+    }
+
+    /// Like [`Self::trio`]. `prepare` runs on each node before its history service is opened.
+    async fn trio_with(store: &Path, prepare: &dyn Fn(&ShardRouter)) -> Vec<Self> {
         let peers = [free_address(), free_address(), free_address()];
         let options = |at: usize| ClusterOptions { replication: Some(3), ..member(at, &peers) };
-        let mut nodes = join_all((0..3).map(|at| Self::start(store, 1, Some(options(at))))).await;
+        let start = |at: usize| Box::pin(Self::start_with(store, 1, Some(options(at)), prepare));
+        let mut nodes = join_all((0..3).map(start)).await;
         let position = |node: &Self| {
             let cluster = node.router.cluster().filter(|its| its.connected().len() == 3)?;
             let placed = cluster.state().placement.first()?.replicas.clone();

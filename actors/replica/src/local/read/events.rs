@@ -1,4 +1,4 @@
-//! Finds raw events in the shards that this node leads.
+//! Finds raw events in the replicas on this node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ impl LocalShards {
     ///
     /// # Errors
     /// [`tallymesh_protocol::error::ErrorCode::ShardUnavailable`] if the shard is unavailable or
-    /// another node leads it, and `QueryTimeout` if the deadline passes.
+    /// has no replica here, and `QueryTimeout` if the deadline passes.
     pub async fn events(
         &self,
         cluster: &dyn ClusterContext,
@@ -29,7 +29,9 @@ impl LocalShards {
         let asked = Arc::new(asked);
         let pinned = {
             let asked = asked.clone();
-            Arc::new(self.look(cluster, shard, until, move |state| state.pin_raw(&asked)).await?)
+            Arc::new(
+                self.look_here(cluster, shard, until, move |state| state.pin_raw(&asked)).await?,
+            )
         };
         // The files that the search asked for last, by name.
         let mut fetched: HashMap<String, Arc<dyn OpenRaw>> = HashMap::new();

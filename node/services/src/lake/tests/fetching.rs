@@ -1,5 +1,7 @@
 //! Tests how a query fetches the files that are not on its node.
 
+mod followers;
+
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 
@@ -26,8 +28,22 @@ struct CountingStore {
     most_fetching: AtomicUsize,
     /// Has the files of raw events, if there are any.
     events: OnceLock<Arc<History>>,
-    /// Whether a request for one of those that cannot be read is never answered.
+    /// Whether a request that is denied, or for unreadable events, is never answered.
     hangs: AtomicBool,
+    /// Why no file can be read, and how many requests that has hit.
+    denial: OnceLock<String>,
+    refusals: AtomicUsize,
+}
+
+impl CountingStore {
+    async fn admit(&self) -> Result<(), Unread> {
+        let Some(why) = self.denial.get() else { return Ok(()) };
+        self.refusals.fetch_add(1, Ordering::Relaxed);
+        if self.hangs.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+        Err(why.clone().into())
+    }
 }
 
 struct EmptyFile(FileKeys, Arc<AtomicUsize>);
@@ -60,6 +76,7 @@ impl HistoryReader for CountingStore {
         kept: &'a KeptFile,
     ) -> BoxFuture<'a, Result<Arc<dyn OpenHistory>, Unread>> {
         async move {
+            self.admit().await?;
             if kept.file.name == "lost" {
                 return Err("it is lost".to_owned().into());
             }
@@ -83,6 +100,7 @@ impl HistoryReader for CountingStore {
         kept: &'a KeptFile,
     ) -> BoxFuture<'a, Result<Arc<dyn OpenRaw>, Unread>> {
         async move {
+            self.admit().await?;
             let fetched = self.events.get().expect("was set").fetch_raw(others, kept).await;
             if fetched.is_err() && self.hangs.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
