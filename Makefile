@@ -134,7 +134,7 @@ chaos-history: build ## History in SeaweedFS, with full disks, as root; OLD upgr
 	@ops/setup.sh --duckdb
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) --store seaweedfs \
 		$(if $(OLD),--upgrade-from $(abspath $(OLD)) --faults upgrade,--small-disks --faults disk-full) \
-		--faults damage,kill-leader,store-errors,store-slow,store-lost-answers,store-denied,store-away
+		--faults damage,kill-leader,store-errors,store-slow,store-lost-answers,store-denied,store-away,store-cut-off
 
 chaos-figures: build ## Failover figures; the machine must do nothing else: make chaos-figures TIMES=60
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh $(if $(TIMES),TALLYMESH_CHAOS_TIMES=$(TIMES)) \

@@ -90,6 +90,8 @@ pub struct FleetOptions {
     pub has_small_disks: bool,
     /// `--set` options for all nodes.
     pub settings: Vec<String>,
+    /// `--set` options for single nodes, by number. Those for all nodes take precedence.
+    pub node_settings: Vec<Vec<String>>,
     /// Additional environment variables for all nodes.
     pub environment: Vec<(String, String)>,
     /// Content of an additional configuration file.
@@ -114,6 +116,7 @@ impl FleetOptions {
             old_binary: None,
             has_small_disks: false,
             settings: Vec::new(),
+            node_settings: Vec::new(),
             environment: Vec::new(),
             config: String::new(),
             addresses: Vec::new(),
@@ -418,7 +421,8 @@ fn make_node(
     if name == "n2" && options.old_binary.is_none() {
         args.extend(["--set".into(), "log.catch_up=0B".into()]);
     }
-    for setting in &options.settings {
+    for setting in options.node_settings.get(number).into_iter().flatten().chain(&options.settings)
+    {
         args.extend(["--set".into(), setting.into()]);
     }
     let program = Program {

@@ -120,11 +120,12 @@ impl CampaignOptions {
     /// # Errors
     /// See [`Store::open`].
     pub async fn add_store(&mut self, url: Option<&str>) -> Result<()> {
-        let store = Store::open(url).await?;
+        let store = Store::open(url, self.fleet.nodes).await?;
         // If DuckDB is missing, say so before the campaign begins.
         DuckDb::of(&store)?;
         // Settings given explicitly come last and take precedence.
         self.fleet.settings.splice(0..0, store.settings());
+        self.fleet.node_settings = store.node_settings();
         self.fleet.environment.extend(store.environment());
         // Only past hours are moved to files, so many events must be late.
         self.writing.late_percent = LATE_PERCENT;

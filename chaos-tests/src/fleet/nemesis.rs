@@ -28,6 +28,9 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 const MOVE_TIME_MAX: Duration = Duration::from_secs(90);
 /// All replicas must be back within this time after a fault.
 const WHOLE_WITHIN: Duration = Duration::from_secs(90);
+/// Within this time, a node that has the store again must no longer count as cut off. That takes
+/// three checks, which are a minute apart for writes.
+const STORE_BACK_WITHIN: Duration = Duration::from_secs(240);
 /// Within this time, an audit must have started on all nodes.
 const AUDIT_TIME_MAX: Duration = Duration::from_secs(10);
 /// How long an audit may run. It reads the objects of the store one by one, which can take minutes.
@@ -177,7 +180,7 @@ fn victims(load: &Load, step: &Step) -> BTreeSet<usize> {
     let nodes = load.fleet.nodes.len();
     let in_a_row = |count: usize| (0..count).map(|i| (step.target + i) % nodes).collect();
     match step.kind {
-        Kind::KillLeader | Kind::Pause | Kind::Move => {
+        Kind::KillLeader | Kind::Pause | Kind::Move | Kind::StoreCutOff => {
             BTreeSet::from([load.watch.leader(step.target as u64).unwrap_or(step.target % nodes)])
         }
         Kind::KillAll | Kind::SetBackAll | Kind::Rolling | Kind::Slow => (0..nodes).collect(),
@@ -308,6 +311,11 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 load.store.as_ref().zip(step.kind.trouble()).context("the fleet has no store")?;
             store.proxy.begin(trouble, step.lasts);
         }
+        Kind::StoreCutOff => {
+            for &victim in victims {
+                cut_off_from_store(load, victim, step.lasts).await?;
+            }
+        }
         Kind::DiskFull => fill_disk(load, step).await?,
         Kind::OutOfFiles => deny_files(load, step).await?,
         Kind::Restart | Kind::Rolling | Kind::Upgrade => {
@@ -325,6 +333,23 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
         }
     }
     Ok(())
+}
+
+/// Has the store refuse one node, and then waits until that node may lead again. Until then, a
+/// shard could not be moved to it.
+async fn cut_off_from_store(load: &Load, victim: usize, lasts: Duration) -> Result<()> {
+    let (fleet, store) = (&load.fleet, load.store.as_ref().context("the fleet has no store")?);
+    store.proxy.cut_off(victim);
+    load.pause(lasts).await;
+    store.proxy.clear();
+    let peer = &fleet.nodes[(victim + 1) % fleet.nodes.len()];
+    let until = fleet.until("no node is cut off from the store", STORE_BACK_WITHIN, async || {
+        let health =
+            fleet.http.get_ok(peer, "/health", &[]).await.map_err(|error| format!("{error:#}"))?;
+        let warnings = health["warnings"].to_string();
+        if warnings.contains("cannot use the history store") { Err(warnings) } else { Ok(()) }
+    });
+    until.await.map(drop)
 }
 
 /// Keeps the disk of a node full while the fault lasts, and then does what an operator would.

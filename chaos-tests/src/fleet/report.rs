@@ -192,7 +192,7 @@ impl Material<'_> {
         last.is_some_and(|fault| fault.step.kind.is_graceful())
     }
 
-    /// Whether a fault can explain a leader change at this time. Faults of the store cannot.
+    /// Whether a fault can explain a leader change at this time. Faults of the whole store cannot.
     pub fn explains(&self, at_ms: f64) -> bool {
         // A node that has returned gets its shards back after three seconds, a few at a time.
         const AFTERMATH_MS: f64 = 6_000.0;

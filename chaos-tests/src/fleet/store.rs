@@ -60,7 +60,7 @@ impl Store {
     ///
     /// # Errors
     /// The URL is invalid, a program is missing, or the server does not start.
-    pub async fn open(url: Option<&str>) -> Result<Arc<Self>> {
+    pub async fn open(url: Option<&str>, nodes: usize) -> Result<Arc<Self>> {
         let (target, place, region, keys, server) = match url {
             None | Some(SEAWEEDFS) => {
                 let (server, target) = start_server(url.is_some()).await?;
@@ -103,7 +103,7 @@ impl Store {
                 )
             }
         };
-        let proxy = FaultProxy::open(target).await?;
+        let proxy = FaultProxy::open(target, nodes).await?;
         let [id, secret] = keys;
         let address = proxy.address;
         let secret = format!(
@@ -116,10 +116,6 @@ impl Store {
     /// Settings for nodes that use this store. They keep little in memory, so that the store is
     /// used a lot.
     pub fn settings(&self) -> Vec<String> {
-        let url = format!(
-            "lake.url=s3://{}?endpoint=http://{}&region={}",
-            self.place, self.proxy.address, self.region
-        );
         let small = [
             "lake.hot=1MiB",
             "lake.raw=1MiB",
@@ -129,7 +125,14 @@ impl Store {
             "windows.lateness=100ms",
         ];
         let tables = r#"lake.tables=["default.rollups_1h","default.events"]"#;
-        small.into_iter().chain([tables]).map(str::to_owned).chain([url]).collect()
+        small.into_iter().chain([tables]).map(str::to_owned).collect()
+    }
+
+    /// The setting `lake.url` of each node.
+    pub fn node_settings(&self) -> Vec<Vec<String>> {
+        let Self { place, region, proxy, .. } = self;
+        let url = |at| vec![format!("lake.url=s3://{place}?endpoint=http://{at}&region={region}")];
+        proxy.node_addresses.iter().map(url).collect()
     }
 
     /// Checks that the run did use the store.

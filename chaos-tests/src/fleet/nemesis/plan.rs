@@ -78,10 +78,12 @@ pub enum Kind {
     DamageSnapshots,
     /// A node runs out of file descriptors again and again, for a moment each time.
     OutOfFiles,
+    /// The object store refuses the keys of the node that leads some shard, and serves the others.
+    StoreCutOff,
 }
 
 impl Kind {
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::KillLeader,
         Self::Kill,
         Self::KillAll,
@@ -110,6 +112,7 @@ impl Kind {
         Self::Upgrade,
         Self::DamageSnapshots,
         Self::OutOfFiles,
+        Self::StoreCutOff,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -142,10 +145,11 @@ impl Kind {
             Self::Upgrade => "upgrade",
             Self::DamageSnapshots => "damage-snapshots",
             Self::OutOfFiles => "out-of-files",
+            Self::StoreCutOff => "store-cut-off",
         }
     }
 
-    /// Returns the object store fault that this kind stands for, if any.
+    /// Returns the fault of the object store for all nodes that this kind stands for, if any.
     pub const fn trouble(self) -> Option<Trouble> {
         Some(match self {
             Self::StoreErrors => Trouble::Errors,
@@ -160,7 +164,8 @@ impl Kind {
     /// Whether this fault applies only to a fleet whose nodes keep history in an object store.
     pub const fn needs_store(self) -> bool {
         // Without a store, a full disk costs the oldest history, as it is meant to.
-        self.trouble().is_some() || matches!(self, Self::Damage | Self::DiskFull)
+        self.trouble().is_some()
+            || matches!(self, Self::Damage | Self::DiskFull | Self::StoreCutOff)
     }
 
     /// The smallest number of nodes for which this fault makes sense and differs from other kinds,
@@ -169,7 +174,7 @@ impl Kind {
         match self {
             Self::KillMinority | Self::IsolateMinority => 5,
             Self::Move => copies + 1,
-            Self::DiskFull | Self::Upgrade => 3,
+            Self::DiskFull | Self::Upgrade | Self::StoreCutOff => 3,
             // Without a second replica, the lost data would be gone for good.
             Self::SetBack | Self::SetBackAll | Self::Damage | Self::DamageSnapshots
                 if copies < 2 =>
@@ -183,8 +188,15 @@ impl Kind {
 
     /// Whether this is a graceful operation, which must not make any request fail.
     pub const fn is_graceful(self) -> bool {
-        matches!(self, Self::Restart | Self::Rolling | Self::Upgrade | Self::Drain | Self::Move)
-            || self.trouble().is_some()
+        matches!(
+            self,
+            Self::Restart
+                | Self::Rolling
+                | Self::Upgrade
+                | Self::Drain
+                | Self::Move
+                | Self::StoreCutOff
+        ) || self.trouble().is_some()
     }
 
     /// Whether this fault takes down a majority, so that no node can accept writes while it lasts.
@@ -210,6 +222,8 @@ impl Kind {
             Self::SetBack | Self::SetBackAll => (1.0, 8.0),
             Self::Damage => (0.0, 0.5),
             Self::DiskFull | Self::OutOfFiles => (4.0, 60.0),
+            // The node hands its shards over after about 30 s.
+            Self::StoreCutOff => (45.0, 60.0),
             Self::StoreErrors
             | Self::StoreSlow
             | Self::StoreLostAnswers
@@ -313,6 +327,9 @@ impl fmt::Display for Step {
             }
             Kind::StoreDenied => write!(f, "the store refuses all keys, for {lasts:.1} s from now"),
             Kind::StoreAway => write!(f, "the store is away, for {lasts:.1} s from now"),
+            Kind::StoreCutOff => {
+                write!(f, "the store refuses the leader of shard {} for {lasts:.1} s", self.target)
+            }
             Kind::DiskFull => write!(f, "fill the disk of n{n} for {lasts:.1} s"),
             Kind::OutOfFiles => write!(f, "let n{n} run out of files, on and off for {lasts:.1} s"),
             Kind::Upgrade => write!(f, "upgrade the next node with the old build, from n{n} on"),
@@ -351,7 +368,7 @@ fn step(kind: Kind, outlines: &Outlines, random: &mut StdRng) -> Step {
     let nodes: Vec<usize> = (0..outlines.nodes).collect();
     let pair: Vec<usize> = nodes.choose_multiple(random, 2).copied().collect();
     let target = match kind {
-        Kind::KillLeader | Kind::Pause | Kind::Move => {
+        Kind::KillLeader | Kind::Pause | Kind::Move | Kind::StoreCutOff => {
             usize::from(random.random_range(0..outlines.shards))
         }
         _ => pair[0],
@@ -403,6 +420,12 @@ mod tests {
         assert!(
             steps.iter().all(|step| step.kind != Kind::NonTransitive || step.target != step.other)
         );
+    }
+
+    #[test]
+    fn a_leader_loses_the_store_for_long_enough_to_hand_over() {
+        let steps = plan(1, &Outlines { kinds: vec![Kind::StoreCutOff], shards: 1, ..outlines() });
+        assert!(steps.iter().all(|step| step.target == 0 && step.lasts.as_secs() >= 40));
     }
 
     #[test]

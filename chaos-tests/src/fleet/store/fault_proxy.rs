@@ -68,6 +68,8 @@ struct Inner {
     client: reqwest::Client,
     /// The current fault, and when it ends.
     trouble: watch::Sender<Option<(Trouble, Instant)>>,
+    /// The node whose requests are denied, whatever the current fault is.
+    cut_off: Mutex<Option<usize>>,
     /// Affected requests and closed connections, by fault.
     harmed: Mutex<BTreeMap<Trouble, u64>>,
 }
@@ -75,29 +77,38 @@ struct Inner {
 /// The proxy. It closes when this is dropped.
 #[derive(Debug)]
 pub struct FaultProxy {
+    /// The address for clients other than nodes.
     pub address: SocketAddr,
+    /// An address for each node, by which its requests are told from those of others.
+    pub node_addresses: Vec<SocketAddr>,
     inner: Arc<Inner>,
     _tasks: JoinSet<()>,
 }
 
 impl FaultProxy {
-    /// Listens on a free address and forwards to the store at `target`.
+    /// Listens on free addresses and forwards to the store at `target`.
     ///
     /// # Errors
     /// There is no free address.
-    pub async fn open(target: String) -> Result<Self> {
-        let listener =
-            TcpListener::bind(Node::free_address()?).await.context("the proxy of the store")?;
+    pub async fn open(target: String, nodes: usize) -> Result<Self> {
+        let listener = listen().await?;
         let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?;
         let inner = Arc::new(Inner {
             target,
             client,
             trouble: watch::Sender::new(None),
+            cut_off: Mutex::default(),
             harmed: Mutex::default(),
         });
         let (address, mut tasks) = (listener.local_addr()?, JoinSet::new());
-        tasks.spawn(accept(listener, inner.clone()));
-        Ok(Self { address, inner, _tasks: tasks })
+        tasks.spawn(accept(listener, None, inner.clone()));
+        let mut node_addresses = Vec::new();
+        for node in 0..nodes {
+            let listener = listen().await?;
+            node_addresses.push(listener.local_addr()?);
+            tasks.spawn(accept(listener, Some(node), inner.clone()));
+        }
+        Ok(Self { address, node_addresses, inner, _tasks: tasks })
     }
 
     /// Starts a fault; it replaces the current one.
@@ -105,8 +116,15 @@ impl FaultProxy {
         self.inner.trouble.send_replace(Some((trouble, Instant::now() + lasts)));
     }
 
+    /// Denies the requests of one node and serves all others, until [`Self::clear`].
+    pub fn cut_off(&self, node: usize) {
+        self.clear();
+        *self.inner.cut_off.lock() = Some(node);
+    }
+
     /// Ends the current fault.
     pub fn clear(&self) {
+        *self.inner.cut_off.lock() = None;
         self.inner.trouble.send_replace(None);
     }
 
@@ -116,7 +134,11 @@ impl FaultProxy {
     }
 }
 
-async fn accept(listener: TcpListener, inner: Arc<Inner>) {
+async fn listen() -> Result<TcpListener> {
+    TcpListener::bind(Node::free_address()?).await.context("the proxy of the store")
+}
+
+async fn accept(listener: TcpListener, node: Option<usize>, inner: Arc<Inner>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -124,13 +146,13 @@ async fn accept(listener: TcpListener, inner: Arc<Inner>) {
         if inner.meets(Trouble::Away) {
             continue;
         }
-        connections.spawn(serve(stream, inner.clone()));
+        connections.spawn(serve(stream, node, inner.clone()));
     }
 }
 
-async fn serve(stream: TcpStream, inner: Arc<Inner>) {
+async fn serve(stream: TcpStream, node: Option<usize>, inner: Arc<Inner>) {
     let mut trouble = inner.trouble.subscribe();
-    let pass = service_fn(|request| pass(inner.clone(), request));
+    let pass = service_fn(|request| pass(inner.clone(), node, request));
     tokio::select! {
         // A connection that closes early is an injected fault.
         _ = http1::Builder::new().serve_connection(TokioIo::new(stream), pass) => {}
@@ -143,14 +165,18 @@ async fn serve(stream: TcpStream, inner: Arc<Inner>) {
 }
 
 /// Forwards a request. An error closes the connection without an answer.
-async fn pass(inner: Arc<Inner>, request: Request<Incoming>) -> io::Result<Response<Full<Bytes>>> {
+async fn pass(
+    inner: Arc<Inner>,
+    node: Option<usize>,
+    request: Request<Incoming>,
+) -> io::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
     let half = rand::rng().random_bool(0.5);
     if inner.meets(Trouble::Away) {
         return Err(io::ErrorKind::ConnectionReset.into());
     }
-    if inner.meets(Trouble::Denied) {
+    if inner.meets(Trouble::Denied) || node.is_some_and(|node| inner.denies(node)) {
         return Ok(refusal(&[
             (403, "InvalidAccessKeyId"),
             (403, "SignatureDoesNotMatch"),
@@ -211,6 +237,15 @@ impl Inner {
         meets
     }
 
+    /// Returns whether this node is cut off, and counts the request if so.
+    fn denies(&self, node: usize) -> bool {
+        let denies = *self.cut_off.lock() == Some(node);
+        if denies {
+            self.harm(Trouble::Denied);
+        }
+        denies
+    }
+
     fn harm(&self, trouble: Trouble) {
         *self.harmed.lock().entry(trouble).or_default() += 1;
     }
@@ -266,7 +301,28 @@ mod tests {
                 });
             }
         });
-        (FaultProxy::open(format!("http://{address}")).await.expect("opens"), reached, tasks)
+        (FaultProxy::open(format!("http://{address}"), 2).await.expect("opens"), reached, tasks)
+    }
+
+    #[tokio::test]
+    async fn only_the_node_that_is_cut_off_is_denied() {
+        let (proxy, _, _tasks) = store().await;
+        let client =
+            reqwest::Client::builder().no_proxy().tls_certs_only([]).build().expect("a client");
+        let served = async || {
+            let mut served = Vec::new();
+            for address in proxy.node_addresses.iter().chain([&proxy.address]) {
+                let answer = client.get(format!("http://{address}/bucket/a")).send().await;
+                served.push(answer.expect("answered").status().is_success());
+            }
+            served
+        };
+        proxy.begin(Trouble::Denied, Duration::from_secs(3_600));
+        proxy.cut_off(1);
+        assert_eq!(served().await, [true, false, true]);
+        proxy.clear();
+        assert_eq!(served().await, [true; 3]);
+        assert_eq!(proxy.harmed(), BTreeMap::from([(Trouble::Denied, 1)]));
     }
 
     #[tokio::test]
