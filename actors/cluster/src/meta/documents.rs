@@ -2,9 +2,11 @@
 //! saved queries. The cluster stores their text and author; only the code for each kind of document
 //! interprets the text.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::log_format::{FORMAT_LOST, FORMAT_PROGRESS};
@@ -58,7 +60,21 @@ pub struct Document {
     /// Earlier versions, newest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub earlier: VecDeque<Written>,
+    #[serde(skip)]
+    parsed: Parsed,
 }
+
+/// The result of [`Document::parsed`]. It is not part of the state, so all are equal.
+#[derive(Clone, Debug, Default)]
+struct Parsed(OnceLock<Arc<dyn Any + Send + Sync>>);
+
+impl PartialEq for Parsed {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Parsed {}
 
 /// One version of a document.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +91,14 @@ pub struct Written {
 }
 
 impl Document {
+    /// The newest version as a `T`, or `None` if it is not one. The result for the first type asked
+    /// for is kept with the text, and is dropped with it.
+    pub fn parsed<T: DeserializeOwned + Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        let parse = || serde_json::from_str::<T>(&self.newest.body).ok().map(Arc::new);
+        let kept = self.parsed.0.get_or_init(|| Arc::new(parse()));
+        kept.downcast_ref::<Option<Arc<T>>>().cloned().unwrap_or_else(parse)
+    }
+
     fn bytes(&self) -> usize {
         self.newest.body.len()
             + self.earlier.iter().map(|written| written.body.len()).sum::<usize>()
@@ -90,7 +114,7 @@ impl Document {
         });
         let kept = kept.count();
         earlier.truncate(kept);
-        Self { newest, earlier }
+        Self { newest, earlier, parsed: Parsed::default() }
     }
 }
 
@@ -263,7 +287,7 @@ impl MetaState {
         let is_order = may_drop && kind == REPLAYS;
         let document = match documents.get(tenant.as_str(), &kind, &name) {
             Some(document) if kind != COLUMNS && !is_order => document.followed_by(newest),
-            _ => Document { newest, earlier: VecDeque::new() },
+            _ => Document { newest, earlier: VecDeque::new(), parsed: Parsed::default() },
         };
         self.documents = documents;
         self.documents.named(&tenant, &kind).insert(name, Arc::new(document));
@@ -463,5 +487,26 @@ mod tests {
         let earlier = |name| Some(state.documents.get("default", DASHBOARDS, name)?.earlier.len());
         assert_eq!([earlier("00"), earlier("39")], [Some(0), Some(2)]);
         assert_eq!(state.documents.bytes(), TRIMMED_BYTES_MAX + DOCUMENT_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_version_is_parsed_once_and_the_result_goes_with_it() {
+        let parsed = |state: &MetaState| {
+            let document = state.documents.get("default", DASHBOARDS, "a").expect("is there");
+            document.parsed::<u64>().expect("a number")
+        };
+        let mut state = state();
+        state.apply(put("a", 0, "1")).expect("new");
+        let first = parsed(&state);
+        state.apply(put("b", 0, "7")).expect("new");
+        assert!(Arc::ptr_eq(&first, &parsed(&state)));
+        let json = serde_json::to_string(&state.documents).expect("JSON");
+        assert_eq!(serde_json::from_str::<Documents>(&json).expect("reads"), state.documents);
+
+        state.apply(put("a", 1, "2")).expect("changed");
+        let second = parsed(&state);
+        assert_eq!(Arc::into_inner(first), Some(1), "nothing else has it");
+        state.apply(put("a", 2, "")).expect("removed");
+        assert_eq!(Arc::into_inner(second), Some(2), "nothing else has it");
     }
 }

@@ -84,12 +84,12 @@ impl Replays {
 
     async fn run_orders(&self, mut context: Context) {
         let mut pause = TICK;
-        let (mut parsed, mut running) = (Documents::default(), Vec::new());
+        let (mut seen, mut running) = (Documents::default(), Vec::new());
         while context.pause(pause).await {
-            // Finished orders can take megabytes, too much to parse at every tick.
+            // Finished orders can take megabytes, too much to copy at every tick.
             let state = self.router.agreed().state().clone();
-            if state.documents != parsed {
-                (parsed, running) = (state.documents.clone(), order::running(&state));
+            if state.documents != seen {
+                (seen, running) = (state.documents.clone(), order::running(&state));
             }
             let Some(goes_on) = context.wait(self.run_next(&running)).await else { return };
             pause = if goes_on { TICK } else { TICK_MAX.min(2 * pause) };

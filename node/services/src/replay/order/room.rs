@@ -43,7 +43,7 @@ enum Purpose {
 fn stored(state: &MetaState, is_wanted: impl Fn(&Tenant, &Order) -> bool) -> Vec<Stored> {
     let all = state.documents.everywhere(REPLAYS).filter_map(|(tenant, name, document)| {
         let (body, version) = (&document.newest.body, document.newest.version);
-        let order = serde_json::from_str::<Order>(body).ok().filter(|it| is_wanted(tenant, it))?;
+        let order = document.parsed::<Order>().filter(|it| is_wanted(tenant, it))?;
         let purpose = match &order.back {
             None => Purpose::Replay,
             Some(back) if back.people.is_empty() => Purpose::DeleteEvents,

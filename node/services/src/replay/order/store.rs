@@ -2,10 +2,11 @@
 //! the version that it was made from.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
-use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange, REPLAYS};
+use tallymesh_cluster::meta::documents::{CONFLICT, Document, DocumentChange, REPLAYS};
 use tallymesh_cluster::meta::metrics::uncounted::Narrowing;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::replay::Days;
@@ -19,11 +20,16 @@ const ATTEMPTS_MAX: usize = 8;
 /// Assumed maximum difference between the clocks of nodes, in milliseconds.
 const SKEW_MS_MAX: i64 = 60_000;
 
+/// Copies the order in a document, which takes far less time than parsing it.
+fn order_in(document: &Document) -> Option<Order> {
+    document.parsed::<Order>().map(Arc::unwrap_or_clone)
+}
+
 /// Reads an order and the version of its document. `None` if it is missing, or was written by
 /// another build and cannot be parsed.
 fn read(state: &MetaState, tenant: &str, metric: &str) -> Option<(u64, Order)> {
     let document = state.documents.get(tenant, REPLAYS, metric)?;
-    Some((document.newest.version, serde_json::from_str(&document.newest.body).ok()?))
+    Some((document.newest.version, order_in(document)?))
 }
 
 /// The latest order for a metric.
@@ -36,7 +42,7 @@ pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
     state
         .documents
         .of(tenant.as_str(), REPLAYS)
-        .filter_map(|(_, document)| serde_json::from_str(&document.newest.body).ok())
+        .filter_map(|(_, document)| order_in(document))
         .collect()
 }
 
@@ -46,7 +52,7 @@ pub(in crate::replay) fn everywhere(state: &MetaState) -> impl Iterator<Item = (
 
 fn with_versions(state: &MetaState) -> impl Iterator<Item = (Tenant, u64, Order)> {
     state.documents.everywhere(REPLAYS).filter_map(|(tenant, _, document)| {
-        let order = serde_json::from_str(&document.newest.body).ok()?;
+        let order = order_in(document)?;
         Some((tenant.clone(), document.newest.version, order))
     })
 }
@@ -206,6 +212,9 @@ pub async fn begin(
 /// that has ended. If that has failed too, it stands in for the earlier one.
 pub(in crate::replay) fn people_left(orders: &[Order]) -> Vec<(&Order, Vec<ForgottenPerson>)> {
     let failed = || orders.iter().filter(|order| order.failure.is_some());
+    if failed().next().is_none() {
+        return Vec::new();
+    }
     let mut last_began_ms: HashMap<_, _> =
         failed().flat_map(Order::people).map(|person| (person, i64::MIN)).collect();
     for order in orders.iter().filter(|order| !order.is_running()) {
