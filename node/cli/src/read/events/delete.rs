@@ -4,15 +4,19 @@ use std::time::Duration;
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use tallymesh_protocol::error::ErrorCode;
 
 use crate::admin::replay::report_waiting;
-use crate::client::{CliError, Client, ServerArgs};
+use crate::client::{CliError, Client, ServerArgs, report};
 use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, confirm, grouped, print_json, print_text};
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Maximum number of lines printed for the list of days.
 const LINES_MAX: usize = 40;
+/// Maximum number of times to wait for room in the queue of deletions, and the longest wait.
+const WAITS_MAX: u32 = 60;
+const WAIT_MS_MAX: u64 = 10_000;
 
 /// Remove events (such as a bad import) from all counts, or forget users.
 #[derive(Debug, clap::Args)]
@@ -93,7 +97,7 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
                 args.user.join(", ")
             ))?;
         }
-        let begun = post("/v1/events/forget", json!({"users": args.user})).await?;
+        let begun = forget(&client, &args.user).await?;
         return show(&follow(&client, begun).await?);
     }
     let asked = |dry_run: bool| {
@@ -128,6 +132,33 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
         done["days"] = days;
     }
     show(&done)
+}
+
+/// Asks to forget people, and waits while the queue is full. Other deletions do not wait, because a
+/// range such as `--to -1h` would come to include events that nobody has confirmed.
+async fn forget(client: &Client, users: &[String]) -> Result<Value, CliError> {
+    let (body, mut waits) = (json!({"users": users}), 0);
+    loop {
+        let request = client.request(Method::POST, "/v1/events/forget").json(&body);
+        let problem = match client.send(request).await {
+            Err(CliError::Refused(problem)) if problem.code == ErrorCode::Overloaded => problem,
+            answer => return client.json(answer?).await,
+        };
+        // A refusal without a time may last until an operator steps in.
+        let Some(wait_ms) = problem.retry_after_ms else { return Err(CliError::Refused(problem)) };
+        if waits == WAITS_MAX {
+            return Err(CliError::Failed(format!(
+                "{}\nThese people are not forgotten yet: run the same command again later.",
+                problem.detail
+            )));
+        }
+        waits += 1;
+        let wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
+        report(format!(
+            "No room for another deletion yet; retry {waits} of {WAITS_MAX} in {wait:?}."
+        ));
+        tokio::time::sleep(wait).await;
+    }
 }
 
 /// Shows the progress until the deletion is complete.
@@ -206,7 +237,48 @@ fn describe(deletion: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use axum::http::StatusCode;
+    use tallymesh_protocol::error::Problem;
+
     use super::*;
+
+    /// Forgets somebody at a node that refuses at first. Also returns the number of requests.
+    async fn forget_after(refusals: u32, problem: &Problem) -> (Result<Value, CliError>, u32) {
+        let requests = Arc::new(AtomicU32::new(0));
+        let (seen, refusal) = (requests.clone(), json!(problem).to_string());
+        let respond = move |body: String| async move {
+            if seen.fetch_add(1, Ordering::SeqCst) < refusals {
+                (StatusCode::TOO_MANY_REQUESTS, refusal)
+            } else {
+                (StatusCode::OK, body)
+            }
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let server = ServerArgs::at(listener.local_addr().expect("bound").to_string());
+        tokio::spawn(
+            async move { axum::serve(listener, axum::Router::new().fallback(respond)).await },
+        );
+        let client = Client::new(&server).expect("a valid address");
+        let begun = forget(&client, &["ada".to_owned()]).await;
+        (begun, requests.load(Ordering::SeqCst))
+    }
+
+    #[tokio::test]
+    async fn forgetting_waits_for_room_in_the_queue_but_not_for_ever() {
+        let full = Problem::new(ErrorCode::Overloaded, "too many wait").retry_after_ms(1);
+        let (begun, requests) = forget_after(2, &full).await;
+        assert_eq!((begun.expect("goes on"), requests), (json!({"users": ["ada"]}), 3));
+
+        let (begun, requests) = forget_after(WAITS_MAX + 1, &full).await;
+        assert!(begun.expect_err("gives up").to_string().contains("run the same command again"));
+        assert_eq!(requests, WAITS_MAX + 1);
+
+        let lasting = Problem::new(ErrorCode::Overloaded, "too many have failed");
+        assert!(matches!(forget_after(1, &lasting).await, (Err(CliError::Refused(_)), 1)));
+    }
 
     #[test]
     fn what_goes_is_told_by_day_and_name() {

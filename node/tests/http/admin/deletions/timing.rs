@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node_services::replay::deletion::check_repeat;
-use tallymesh_node_services::replay::order::{self, Order};
+use tallymesh_node_services::replay::order::{self, FileWait, Order, UnreadableFile};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 use super::send;
@@ -219,4 +219,42 @@ async fn the_replays_of_removed_metrics_do_not_pile_up() {
     let is_kept = |name| order::find(router.agreed().state(), &tenant, name).is_some();
     assert_eq!(["m", "gone1", "gone9"].map(is_kept), [true, false, true]);
     assert!(all().iter().any(|order| order.back.is_some()), "the deletion is kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_queue_refuses_deletions_and_no_profile_is_erased() {
+    let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    let (router, tenant) = (&node.node().app().router, Default::default());
+    node.take_back("/v1/events/forget", json!({"users": ["nobody"]})).await;
+    send(&node, Some("oops"), &event(&node, "buy", "ada")).await;
+    let profile = json!({"properties": {"plan": "pro"}});
+    assert!(node.put_json("/v1/profiles/ada", &profile).await.is_ok());
+
+    // A few large orders fill the queue sooner than hundreds of small ones. They wait for a file.
+    let unread = UnreadableFile { file: "a".to_owned(), why: "gone".to_owned(), is_raw: true };
+    let until_ms = node.node().app().now_ms() + 10 * MINUTE_MS;
+    let mut waiting = Order {
+        ended_ms: None,
+        shards: [].into(),
+        waits: Some(FileWait { shard: 0, unread, times: 0, until_ms }),
+        lost_files: vec!["x".repeat(250_000)],
+        ..order::all(router.agreed().state(), &tenant).remove(0)
+    };
+    while order::check_queue(router.agreed().state(), &tenant).is_ok() {
+        waiting.number = waiting.number.wrapping_add(1);
+        waiting.definition.name = waiting.number.to_string();
+        order::begin(router, &Default::default(), &tenant, &waiting).await.expect("is stored");
+    }
+    let forget = || answer(node.request(Method::DELETE, "/v1/users/ada"));
+    let of_events = node.post_json("/v1/events/delete", &json!({"import": "oops"})).await;
+    for refused in [of_events, forget().await] {
+        assert_eq!(refused.problem(), (429, "overloaded"), "{refused:?}");
+        assert!(refused.headers.contains_key("retry-after"), "{refused:?}");
+    }
+    assert_eq!(node.get("/v1/profiles/ada").await.body["properties"], profile["properties"]);
+
+    let last = &waiting.definition.name;
+    assert_eq!(order::remove(router, &Default::default(), &tenant, last).await, Ok(true));
+    assert!(forget().await.is_ok());
+    assert_eq!(node.get("/v1/profiles/ada").await.status, 404);
 }
