@@ -51,9 +51,9 @@ pub struct BackupArgs {
 
 #[derive(Debug, clap::Args)]
 struct MakeArgs {
-    /// Destination: a directory, or s3://bucket/prefix[?endpoint=http://host:port] [default: the
-    /// node's `backup.url`]
-    #[arg(value_name = "URL")]
+    /// Destination: /directory, ./directory, or s3://bucket/prefix[?endpoint=http://host:port]
+    /// [default: the node's `backup.url`]
+    #[arg(value_name = "URL", value_parser = destination)]
     to: Option<String>,
     /// Keep only this many of the cluster's backups at the destination, deleting the oldest
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -67,6 +67,21 @@ struct MakeArgs {
     allow_missing: bool,
     #[command(flatten)]
     server: ServerArgs,
+}
+
+/// Refuses a bare word such as `cancel`, which is more likely meant as a command than as a folder.
+fn destination(text: &str) -> Result<String, String> {
+    if text.is_empty() || !text.chars().all(|letter| letter.is_ascii_alphabetic() || letter == '-')
+    {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "it looks like a command; to back up to a folder of that name, write ./{text}\n\
+         The commands are `tallymesh backup list URL`, `tallymesh backup verify URL` and \
+         `tallymesh restore URL`.\n\
+         On the node that makes a backup, `GET /v1/backups` shows its progress and \
+         `DELETE /v1/backups` cancels it."
+    ))
 }
 
 #[derive(Debug, Subcommand)]
@@ -364,4 +379,30 @@ async fn verify(
         "backup {id} is damaged: {} of {read} pieces are damaged or missing. {next}",
         damaged.len()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: BackupArgs,
+    }
+
+    #[test]
+    fn a_word_that_looks_like_a_command_is_not_taken_for_a_folder() {
+        let parse = |words: &str| Line::try_parse_from(format!("backup {words}").split(' '));
+        for words in ["cancel", "status", "ls", "restore", "dry-run", "--keep 1 list"] {
+            let told = parse(words).expect_err(words).to_string();
+            assert!(told.contains("a folder of that name, write ./"), "{told}");
+        }
+        for place in ["./cancel", "cancel/", "/backups", ".", "2027-01-01", "s3://bucket"] {
+            assert_eq!(parse(place).expect(place).args.make.to.as_deref(), Some(place));
+        }
+        assert!(parse("list backups").expect("a command").args.action.is_some());
+    }
 }
