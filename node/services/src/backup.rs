@@ -14,6 +14,8 @@ pub mod restore;
 pub mod rounds;
 pub mod seal;
 pub mod vault;
+#[cfg(all(test, feature = "lake"))]
+mod with_node;
 pub mod writer;
 
 use std::path::PathBuf;
@@ -304,7 +306,7 @@ impl Backups {
         }
     }
 
-    fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         let every_ms = self.config.every.as_ms() as i64;
         if every_ms == 0
             || self.config.url.is_empty()

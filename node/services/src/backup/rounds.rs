@@ -49,12 +49,24 @@ impl Rounds<'_> {
     pub async fn copy(
         &self,
         writer: &BackupWriter<'_>,
-        mut round: Round<Taken>,
+        first: Round<Taken>,
     ) -> Result<Round<SavedShard>, String> {
+        self.copy_with(first, |taken| copy_all(writer, taken)).await
+    }
+
+    /// Like [`Self::copy`], with a function in the place of `copy_all`.
+    pub(super) async fn copy_with<F>(
+        &self,
+        mut round: Round<Taken>,
+        copy: impl Fn(Vec<Taken>) -> F,
+    ) -> Result<Round<SavedShard>, String>
+    where
+        F: Future<Output = Result<(Vec<SavedShard>, bool), String>>,
+    {
         let (mut number, mut keeps_hold) = (1, false);
         loop {
             let Round { shards: taken, mut state, ended_orders } = round;
-            let mut copying = pin!(copy_all(writer, taken));
+            let mut copying = pin!(copy(taken));
             let (shards, mut has_moved_on) = loop {
                 match tokio::time::timeout(hold::RENEW_EVERY, &mut copying).await {
                     Ok(copied) => break copied?,

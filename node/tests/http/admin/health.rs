@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_storage::clock::SystemClock;
@@ -176,4 +177,29 @@ async fn a_check_for_scripts_ends_with_0_1_or_3() {
     let (code, said) = check(&url).await;
     assert!(code == 3 && said.contains("no node answers"), "{code}: {said}");
     assert_eq!(run_command(&["health"], &url).await.0, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metadata_that_is_nearly_too_large_to_send_is_reported() {
+    let mut node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    let path = node.dir().join("data/metadata.json");
+    in_time("a snapshot", async {
+        while !path.exists() {
+            pause().await;
+        }
+    })
+    .await;
+    assert!(!node.text("/health").await.contains("metadata takes"));
+    node.stop().await;
+    // Filling it with requests would take minutes.
+    let mut file: Value =
+        serde_json::from_slice(&std::fs::read(&path).expect("reads")).expect("JSON");
+    file.as_object_mut().expect("an object").remove("crc32");
+    file["state"]["documents"]["default"]["padding"] =
+        json!({"a": {"version": 1, "at_ms": 0, "body": "PADDING"}});
+    let padded = file.to_string().replace("PADDING", &"x".repeat(27 << 20));
+    std::fs::write(&path, padded).expect("writes");
+    node.restart_with(|_| {}).await;
+    let health = node.get("/health").await.body;
+    assert!(health["warnings"].to_string().contains("metadata takes 27 MiB"), "{health}");
 }

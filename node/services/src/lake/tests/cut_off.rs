@@ -9,6 +9,9 @@ use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::shard::ShardState;
 
 use super::{Node, file, until};
+use crate::backup::Backups;
+use crate::config::Config;
+use crate::config::units::Period;
 use crate::lake::led;
 
 const SHARD: ShardId = ShardId(0);
@@ -130,5 +133,32 @@ async fn a_node_without_the_setting_evicts_nothing_while_a_peer_has_a_store() {
         history.enforce_disk_budget(&router, nodes[0].now_ms() + DAY_MS).await;
         until("the expected outcome", async || nodes[0].has_evicted() != has_store).await;
     }
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_the_store_leaves_scheduled_backups_to_another() {
+    let store = tempfile::tempdir().expect("a directory");
+    let mut nodes = Node::trio(store.path()).await;
+    let mut config = Config::default();
+    (config.backup.url, config.backup.every) = ("/backups".to_owned(), Period::hours(6));
+    let due = |nodes: &[Node]| -> Vec<usize> {
+        let backups =
+            |node: &Node| Backups::new(&config, node.router.clone(), node.history.clone());
+        (0..nodes.len()).filter(|at| backups(&nodes[*at]).is_due()).collect()
+    };
+    let mut before = Vec::new();
+    until("one node on duty", async || {
+        before = due(&nodes);
+        before.len() == 1
+    })
+    .await;
+    let first = before[0];
+    nodes[first].history = nodes[first].reopen(Path::new(""));
+    until("another node on duty", async || {
+        check_all(&nodes).await;
+        matches!(due(&nodes)[..], [other] if other != first)
+    })
+    .await;
     Node::stop_all(&nodes).await;
 }

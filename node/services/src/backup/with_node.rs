@@ -1,0 +1,150 @@
+//! Tests with a real node of what backups do when they are disturbed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::meta::MetaCommand;
+use tallymesh_cluster::meta::documents::{DOCUMENT_BYTES_MAX, DocumentChange};
+use tallymesh_protocol::parcel::Message;
+use tallymesh_protocol::tenant::Tenant;
+use tempfile::TempDir;
+
+use super::record::{self, Made, Record};
+use super::rounds::Rounds;
+use super::{Backups, Order};
+use crate::config::Config;
+use crate::config::units::ByteSize;
+use crate::lake::History;
+use crate::node::machine::{Machine, node_options};
+
+/// Time limit for every wait. A hold lasts longer.
+const PATIENCE: Duration = Duration::from_secs(120);
+const ACTOR: &str = "backups";
+
+async fn start() -> (Arc<Backups>, TempDir) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut config, machine) = (Config::default(), Machine::this_one());
+    config.node.data_dir = dir.path().display().to_string();
+    (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
+    let router =
+        Box::pin(ShardRouter::start(node_options(&config, &machine))).await.expect("starts");
+    until("journey rows", async || !is_held(&router).await).await;
+    let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
+    (Arc::new(Backups::new(&config, router, history)), dir)
+}
+
+/// Starts the actor with a request for a backup.
+fn begin(backups: &Arc<Backups>, url: String) {
+    let order = Order { url, keep: Some(0), dry_run: false, allow_missing: false };
+    backups.begin(order).expect("begins");
+    let actor = backups.clone();
+    backups.router.supervisor().spawn(ACTOR, move |context| actor.clone().run(context));
+}
+
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = tokio::time::Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(tokio::time::Instant::now() < deadline, "{what}: not within {PATIENCE:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Whether the shard refuses new journey rows.
+async fn is_held(router: &ShardRouter) -> bool {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    let piece = Message::Piece { source: 0, id, previous: 0, is_removal: false };
+    router.tell_about_rows(piece).await.is_err()
+}
+
+/// Has a shard move on in every round, and adds a tenant in the first `changes` of them. Returns
+/// whether the rows were held during each copy, and the number of tenants in the backup.
+async fn disturbed_rounds(changes: usize) -> (Vec<bool>, Result<usize, String>) {
+    let (backups, _dir) = start().await;
+    let (router, held) = (&backups.router, &Mutex::new(Vec::<bool>::new()));
+    let rounds = Rounds { router, node: "by-hand", began_ms: 1 };
+    record::begin(router, rounds.node, rounds.began_ms).await.expect("recorded");
+    let first = rounds.first().await.expect("saves");
+    let copying = rounds.copy_with(first, move |_| async move {
+        let is_held_now = is_held(router).await;
+        held.lock().push(is_held_now);
+        let round = held.lock().len();
+        if round <= changes {
+            let tenant = serde_json::from_value(format!("shop{round}").into()).expect("a name");
+            router.add_tenant(&Default::default(), tenant).await.expect("is added");
+        }
+        Ok((Vec::new(), true))
+    });
+    let tenants = Box::pin(copying).await.map(|round| round.state.tenants.len());
+    assert!(!is_held(router).await, "rows move again");
+    router.shutdown().await;
+    (held.lock().clone(), tenants)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_the_third_round_on_rows_are_held_and_only_changed_metadata_calls_for_another() {
+    assert_eq!(disturbed_rounds(0).await, (vec![false, false, true], Ok(1)));
+    assert_eq!(disturbed_rounds(3).await, (vec![false, false, true, true], Ok(4)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_fails_after_eight_disturbed_rounds() {
+    let (held, tenants) = disturbed_rounds(8).await;
+    assert_eq!(held.len(), 8);
+    assert!(tenants.expect_err("it gives up").contains("each of 8 attempts"));
+}
+
+// With a single thread, the backup cannot run ahead of this test.
+#[tokio::test]
+async fn a_node_that_stops_during_a_backup_releases_the_rows() {
+    let ((backups, _dir), place) = (start().await, tempfile::tempdir().expect("a directory"));
+    let (router, mut changes) = (&backups.router, backups.router.agreed_changes());
+    // The backup may be stopped before it has set the hold itself.
+    router.tell_about_rows(Message::Hold { for_ms: 600_000 }).await.expect("holds");
+    assert!(is_held(router).await);
+    begin(&backups, place.path().display().to_string());
+    while backups.record().running.is_none() {
+        tokio::time::timeout(PATIENCE, changes.changed()).await.expect("in time").expect("runs");
+    }
+    router.supervisor().stop_actor(ACTOR).await;
+    assert!(backups.record().running.is_some_and(|running| !running.has_snapshots));
+    until("the release", async || !is_held(router).await).await;
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_that_could_not_be_recorded_is_recorded_later() {
+    let (backups, _dir) = start().await;
+    let router = &backups.router;
+    // This leaves room in the record for the start of a backup, but not for a long failure.
+    let large = Made { place: "x".repeat(DOCUMENT_BYTES_MAX - 1_000), ..Made::default() };
+    record::end(router, &backups.node, 0, Ok(&large)).await.expect("recorded");
+    begin(&backups, format!("/dev/null/{}", "x".repeat(2_000)));
+    let last = || backups.with_status(|_, last| last.cloned());
+    until("the outcome", async || last().is_some()).await;
+    let outcome = last().expect("it has ended");
+    assert!(outcome.warning.is_some_and(|warning| warning.contains("could not be recorded")));
+
+    let small = Record { last: None, ..backups.record() };
+    assert!(small.running.is_some() && small.failure.is_none());
+    let agreed = router.agreed();
+    let document = agreed.state().documents.get("default", record::KIND, record::NAME);
+    let make_room = DocumentChange {
+        tenant: Tenant::default(),
+        kind: record::KIND.to_owned(),
+        name: record::NAME.to_owned(),
+        from: document.expect("is there").newest.version,
+        body: Some(serde_json::to_string(&small).expect("JSON").into()),
+        by: None,
+        at_ms: 0,
+    };
+    router.decide(MetaCommand::Document(make_room)).await.expect("changed");
+    backups.wake.notify_one();
+    until("the record", async || backups.record().running.is_none()).await;
+    assert_eq!(outcome.made, Err(backups.record().failure.expect("recorded").why));
+    router.supervisor().stop_actor(ACTOR).await;
+    router.shutdown().await;
+}
