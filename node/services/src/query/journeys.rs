@@ -28,7 +28,6 @@ use tallymesh_protocol::query::journeys::{
     ids_of,
 };
 use tallymesh_protocol::query::request::{MetricQuery, Partial};
-use tallymesh_protocol::sampling::WHOLE;
 use tallymesh_protocol::tenant::Tenant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -329,25 +328,14 @@ impl Run {
         .ok_or_else(late)
     }
 
-    /// The lowest sampling rate among the queried events.
-    fn sampled(&self, asked: &ShardRowsQuery) -> f64 {
-        let agreed = self.service().agreed();
-        let sampling = &agreed.intake().sampling;
-        let of = |names: &Option<BTreeSet<String>>| match names {
-            None => sampling.least(),
-            Some(names) => names.iter().filter_map(|name| sampling.share_of(name)).min(),
-        };
-        let least = asked.patterns.iter().filter_map(|pattern| of(&pattern.names)).min();
-        f64::from(least.unwrap_or(WHOLE)) / f64::from(WHOLE)
-    }
-
     async fn funnel(
         &self,
         query: Arc<FunnelQuery>,
         prepared: PreparedFunnel,
         place: OwnedSemaphorePermit,
     ) -> Result<FunnelAnswer, Problem> {
-        let (sampled, asked) = (self.sampled(&prepared.asked), query.clone());
+        let sampled = self.sampled(&prepared.asked, query.number.partial).await?;
+        let asked = query.clone();
         let (mut gathered, _later) = self.gather(&prepared.asked, query.number.partial).await?;
         // It makes sense to exclude what has not happened yet, so only a likely typo is refused.
         let checked = self.check_steps("exclude", &asked.unmatched_exclusions(&gathered.all)).await;
@@ -469,7 +457,7 @@ impl Run {
             }
         };
         let mut gathered = self.gather_people(&prepared, ids, partial).await?;
-        let sampled = self.sampled(&prepared.asked);
+        let sampled = self.sampled(&prepared.asked, partial).await?;
         let work = move |should_stop: Stop<'_>| {
             let _place = place;
             let people = gathered.all.people(&prepared.asked);

@@ -261,11 +261,20 @@ impl Run {
                 (Some(earlier), fresh.max(fresh_then))
             }
         };
-        let metric = &prepared.current.shard_query.metric;
-        // Counts of people are not weighted.
-        let counted =
-            [&current].into_iter().chain(&earlier).filter(|_| !prepared.query.counts_people());
-        let sampled = share_kept(&self.service.agreed(), &self.caller.tenant, metric, counted);
+        let sampled = if prepared.query.counts_people() {
+            // Counts of people are not weighted.
+            let mut least = 1.0_f64;
+            for range in prepared.earlier.iter().chain([&prepared.current]) {
+                if let Some(asked) = range.shard_query.people_asked() {
+                    least = least.min(self.sampled(&asked, prepared.query.partial).await?);
+                }
+            }
+            least
+        } else {
+            let metric = &prepared.current.shard_query.metric;
+            let counted = [&current].into_iter().chain(&earlier);
+            share_kept(&self.service.agreed(), &self.caller.tenant, metric, counted)
+        };
         let (fresh_ms, took_ms) = (fresh.as_millis() as u64, self.age().as_millis() as u64);
         let cells: usize = [&current]
             .into_iter()

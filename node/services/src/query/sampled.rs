@@ -1,11 +1,17 @@
 //! Computes what share of the events behind an answer was kept by sampling.
 
 use tallymesh_actors::Agreed;
-use tallymesh_protocol::query::prepared::Gathered;
-use tallymesh_protocol::query::request::MetricSelector;
+use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::query::journeys::ShardRowsQuery;
+use tallymesh_protocol::query::plan::kept_around;
+use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
+use tallymesh_protocol::query::request::{MetricQuery, MetricSelector, Partial, Period, TimeRange};
 use tallymesh_protocol::sampling::WHOLE;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::WEIGHT_ONE;
+
+use super::Run;
 
 /// The share of events that sampling has kept; 1 if nothing was sampled. It is derived from the
 /// counted weights, because the sampling rate may have changed within the range.
@@ -40,9 +46,65 @@ pub fn share_kept<'g>(
     let (events, weights) = cells.fold((0, 0), |(events, weights): (i128, i128), cell| {
         (events + i128::from(cell.values.count), weights + cell.values.weight_millionths())
     });
-    if weights == 0 {
-        // With no events counted, the configured rate is the best estimate.
+    let unweighted = events as f64 * WEIGHT_ONE as f64;
+    if weights == 0 || unweighted > weights as f64 {
+        // With no events counted, or with clients' weights below 1 that hide those of sampling,
+        // the configured rate is the best estimate.
         return f64::from(asked) / f64::from(WHOLE);
     }
-    (events as f64 * WEIGHT_ONE as f64 / weights as f64).min(1.0)
+    unweighted / weights as f64
+}
+
+impl Run {
+    /// The lowest share that was kept of any event name that a query about people reads. Their
+    /// rows have no weights, so windows are read, but only for the names in the setting.
+    ///
+    /// # Errors
+    /// As [`Self::answer`].
+    pub(super) async fn sampled(
+        &self,
+        asked: &ShardRowsQuery,
+        partial: Partial,
+    ) -> Result<f64, Problem> {
+        let agreed = self.service().agreed();
+        let sampling = &agreed.intake().sampling;
+        let range = TimeRange { from_ms: asked.from_ms, to_ms: asked.to_ms.saturating_add(1) };
+        let mut least = 1.0_f64;
+        for name in sampling.events.keys().chain(sampling.people.keys()) {
+            let is_read = asked
+                .patterns
+                .iter()
+                .any(|pattern| pattern.names.as_ref().is_none_or(|names| names.contains(name)));
+            if is_read {
+                let counted = Box::pin(self.count_around(name, range, partial)).await?;
+                let metric = MetricSelector::Event(name.clone());
+                least = least.min(share_kept(&agreed, &self.caller().tenant, &metric, &counted));
+            }
+        }
+        Ok(least)
+    }
+
+    /// Counts the events of a name in the windows that contain a range. `None` if there are no such
+    /// windows.
+    async fn count_around(
+        &self,
+        name: &str,
+        range: TimeRange,
+        partial: Partial,
+    ) -> Result<Option<Gathered>, Problem> {
+        let (tenant, now_ms) = (&self.caller().tenant, self.service().now_ms());
+        let kept = self.service().agreed().retention_of(tenant, name);
+        let period = Period::Between(kept_around(range, kept, now_ms));
+        let query = MetricQuery { partial, ..MetricQuery::new(name, period) };
+        // A defined metric of the same name may count other events.
+        let prepared =
+            PreparedQuery::new(query, tenant.as_str(), &DefinitionSet::default(), kept, now_ms);
+        let Ok(prepared) = prepared else { return Ok(None) };
+        let router = &self.service().shared.router;
+        let told = router.query(prepared.current.shard_query.clone(), self.left(), partial).await;
+        match prepared.gather(router.shards().into(), told.answers) {
+            Err(problem) if problem.code == ErrorCode::UnknownMetric => Ok(None),
+            counted => counted.map(Some),
+        }
+    }
 }

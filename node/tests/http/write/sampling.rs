@@ -79,3 +79,29 @@ async fn by_people_each_one_is_kept_whole_or_not_at_all() {
         "{refused:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_about_people_say_what_was_sampled_before_it_stopped() {
+    let node = TestNode::start().await;
+    node.set(json!({"sampling.events": "{ move = 0.1 }"})).await;
+    assert!(node.post_ndjson(moves()).await.is_ok());
+    assert!(node.post_json("/v1/events", &json!({"event": "buy", "user_id": "u1"})).await.is_ok());
+    node.set(json!({"sampling.events": "{ move = 1, never_sent = 1 }"})).await;
+    for (path, share) in [
+        ("query?metric=move&agg=people", 0.1),
+        ("funnel?steps=move,buy", 0.1),
+        ("sessions?gap=30m", 0.1),
+        ("funnel?steps=buy,buy", 1.0),
+    ] {
+        let got = node.get(&format!("/v1/{path}&range=1h")).await;
+        assert_eq!(got.body["receipt"]["sampled"].as_f64(), Some(share), "{path}: {got:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_setting_is_reported_if_weights_are_too_small_to_show_sampling() {
+    let node = TestNode::start().await;
+    node.set(json!({"sampling.events": "{ move = 0.1 }"})).await;
+    assert!(node.post_ndjson(moves().replace('}', r#","weight":0.05}"#)).await.is_ok());
+    assert_eq!(ask(&node, "move").await.1, 0.1);
+}
