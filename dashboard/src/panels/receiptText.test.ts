@@ -89,6 +89,15 @@ describe("what is behind it", () => {
     ]);
   });
 
+  it("calls nothing exact that was sampled", () => {
+    const sampled =
+      "Exactness: Only 10.0 % of the events were kept. Counts and sums are scaled up; users, people and sessions are not. Any figure may differ from that of all events.";
+    expect(said([told({ sampled: 0.1 })], "UTC", false)[2]).toBe(sampled);
+    expect(said([told({ sampled: 0.1, error: { p50: 0.01 } })], "UTC", false)[2]).toBe(
+      `${sampled} On top of that: p50 ± 1.0 %.`,
+    );
+  });
+
   it("says how archived files come back", () => {
     const [from, to] = ["2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z"];
     const gap = told({ complete: false, archived: [{ from, to, restore: "aws", files: 1 }] });

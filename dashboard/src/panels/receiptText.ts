@@ -99,6 +99,19 @@ function question({ asked, receipt }: Told, tz: string): string {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
+function exactness(told: Told[]): string {
+  const errors = list(estimates(told).map(([name, error]) => `${name} ${error}`));
+  const kept = keptOf(told);
+  if (kept < 1) {
+    const sampled = `Only ${percent(kept)} of the events were kept. Counts and sums are scaled up; users, people and sessions are not. Any figure may differ from that of all events.`;
+    return errors ? `${sampled} On top of that: ${errors}.` : sampled;
+  }
+  if (errors) return `Estimated: ${errors}. All else is exact.`;
+  return isPartial(told)
+    ? "What was counted is exact."
+    : "Exact: every event was counted, none was estimated.";
+}
+
 export interface Said {
   term: string;
   text: string;
@@ -128,17 +141,8 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
           ? "Events that arrived before the metric was defined are missing here."
           : "Some of what was acknowledged may be missing."
     : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. Every acknowledged event of that time is in it, once.`;
-  const rounded = estimates(told);
-  const exact = rounded.length
-    ? [`Estimated: ${list(rounded.map(([name, error]) => `${name} ${error}`))}. All else is exact.`]
-    : [
-        isPartial(told)
-          ? "What was counted is exact."
-          : "Exact: every event was counted, none was estimated.",
-      ];
-  const kept = keptOf(told);
+  const exact = [exactness(told)];
   const other = largest(told, (r) => r.other_share);
-  if (kept < 1) exact.push(`Only ${percent(kept)} of the events were kept; figures are scaled up.`);
   if (other > 0) {
     exact.push(
       `${percent(other)} of the events are beyond the limit of groups and stand in __other__.`,

@@ -5437,7 +5437,10 @@ export interface components {
             compared?: components["schemas"]["Covered"];
             /** @description Whether every queried shard responded and included every acknowledged write in the range. */
             complete: boolean;
-            /** @description Relative error by value name, such as 0.01 for 1%. 0 means exact. */
+            /**
+             * @description Relative error by value name, such as 0.01 for 1%. 0 means exact. It covers only the stored
+             *     events: the error of sampling (`sampled`) comes on top.
+             */
             error: {
                 [key: string]: number;
             };
@@ -5482,8 +5485,10 @@ export interface components {
             /**
              * Format: double
              * @description Share of events kept by sampling (`sampling`), if it affects this query. 1 means that all
-             *     events were kept. Counts and sums are scaled up to all events: with n stored events
-             *     (`agg=events`), their relative error is about 2 / √n. `users` and `sessions` count only the
+             *     events were kept. Counts and sums are scaled up to all events. The relative error of a count
+             *     is about 2 / √n, for n stored events (`agg=events`), or with `sampling.people` for n stored
+             *     people who are similarly active. Sums, averages and percentiles of skewed values can be off
+             *     by much more. `users`, `people`, `sessions`, `min`, `max` and `last` describe only the
              *     stored events.
              */
             sampled: number;

@@ -32,6 +32,7 @@ use crate::query::{CellsQuery, Run};
 use crate::request::caller::Caller;
 
 use super::QueryService;
+use super::sampled::share_kept;
 pub use instants::{Instants, promql_at};
 
 pub enum Outcome {
@@ -250,6 +251,10 @@ async fn fetch(
             }
             notes.warnings.extend(beyond_budget(&leaf, &gathered));
             notes.warnings.extend(run.warnings(&prepared));
+            // Not a warning, which alert rules would take for an unknown metric.
+            let selector = &prepared.current.shard_query.metric;
+            let share = share_kept(&agreed, &run.caller().tenant, selector, [&gathered]);
+            notes.infos.extend(sampling_note(&leaf, share));
             Ok(Some(LeafData { leaf, fetch, windows, prepared, gathered, presence }))
         }
         Err(problem) if problem.code == ErrorCode::UnknownMetric => {
@@ -262,6 +267,12 @@ async fn fetch(
         }
         Err(problem) => Err(at_leaf(problem, &leaf)),
     }
+}
+
+fn sampling_note(leaf: &Leaf, share: f64) -> Option<String> {
+    let percent = (share * 1e6).round() / 1e4;
+    (share < 1.0)
+        .then(|| format!("`{}` is estimated: sampling kept {percent} % of the events", leaf.text))
 }
 
 fn beyond_budget(leaf: &Leaf, gathered: &Gathered) -> Option<String> {

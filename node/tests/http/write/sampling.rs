@@ -105,3 +105,13 @@ async fn the_setting_is_reported_if_weights_are_too_small_to_show_sampling() {
     assert!(node.post_ndjson(moves().replace('}', r#","weight":0.05}"#)).await.is_ok());
     assert_eq!(ask(&node, "move").await.1, 0.1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promql_says_what_was_sampled() {
+    let node = TestNode::start().await;
+    node.set(json!({"sampling.events": "{ move = 0.1 }"})).await;
+    assert!(node.post_ndjson(moves()).await.is_ok());
+    let got = node.get("/prometheus/api/v1/query?query=sum(increase(move[1h]))").await;
+    assert!(got.body["infos"].to_string().contains("sampling kept 10 % of"), "{got:?}");
+    assert!(got.body["warnings"].is_null(), "{got:?}");
+}

@@ -105,11 +105,14 @@ pub struct Receipt {
     pub late_open: Option<LateOpen>,
     /// Age of the oldest shard state that was read, in milliseconds.
     pub freshness_ms: u64,
-    /// Relative error by value name, such as 0.01 for 1%. 0 means exact.
+    /// Relative error by value name, such as 0.01 for 1%. 0 means exact. It covers only the stored
+    /// events: the error of sampling (`sampled`) comes on top.
     pub error: BTreeMap<String, f64>,
     /// Share of events kept by sampling (`sampling`), if it affects this query. 1 means that all
-    /// events were kept. Counts and sums are scaled up to all events: with n stored events
-    /// (`agg=events`), their relative error is about 2 / √n. `users` and `sessions` count only the
+    /// events were kept. Counts and sums are scaled up to all events. The relative error of a count
+    /// is about 2 / √n, for n stored events (`agg=events`), or with `sampling.people` for n stored
+    /// people who are similarly active. Sums, averages and percentiles of skewed values can be off
+    /// by much more. `users`, `people`, `sessions`, `min`, `max` and `last` describe only the
     /// stored events.
     pub sampled: f64,
     /// Share of the events in this result, or possibly missing from it, whose dimension values or
