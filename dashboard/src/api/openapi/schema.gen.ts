@@ -5468,11 +5468,13 @@ export interface components {
              *     names were not stored because they exceeded the cardinality budget. In a grouped result,
              *     they form the `__other__` group. Filters exclude them because it is unknown whether they
              *     match; only a filter on `__other__` itself selects them. If a filtered result counts c
-             *     events, the true count is between c and c / (1 - share). The share is 0 if the result does
-             *     not depend on anything that was not stored: a metric's total is exact regardless of the
-             *     budget, as long as its name was always stored. For a comparison, this is the larger share of
-             *     the two ranges. Raw events with over 50,000 groups in a shard overflow, too. Named groups
-             *     may lack some of these events; with `top`, raw events are only missing from the ranking.
+             *     events (`agg=events`), their true number is between c and c / (1 - share). Weights are
+             *     ignored, so this is no upper bound for the `count` of events with different weights. The
+             *     share is 0 if the result does not depend on anything that was not stored: a metric's total
+             *     is exact regardless of the budget, as long as its name was always stored. For a comparison,
+             *     this is the larger share of the two ranges. Raw events with over 50,000 groups in a shard
+             *     overflow, too. Named groups may lack some of these events; with `top`, raw events are only
+             *     missing from the ranking.
              */
             other_share: number;
             /**
