@@ -10,6 +10,7 @@
 mod blocks;
 pub mod distinct;
 pub mod funnel;
+mod median;
 pub mod paths;
 mod people;
 pub mod retention;

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use hashbrown::HashMap;
 
+use crate::median::median;
 use crate::{People, Row, Stop, Tally};
 
 /// Longer visits are reported separately: they are machines, or pages that are never closed.
@@ -52,8 +53,7 @@ impl Visits {
 
     /// Median duration, in milliseconds.
     pub fn median_ms(&mut self) -> Option<i64> {
-        let half = self.lasted_ms.len().checked_sub(1)? / 2;
-        Some(*self.lasted_ms.select_nth_unstable(half).1)
+        median(&mut self.lasted_ms)
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         let mut two = of(&[0, 30, 61, 70]);
         assert_eq!(
             (two.sessions, two.people, two.events, two.bounced, two.median_ms()),
-            (2, 1, 4, 0, Some(9 * MINUTE))
+            (2, 1, 4, 0, Some((9 + 30) * MINUTE / 2))
         );
         assert_eq!(of(&[0, 30, 61, 70, 45]).sessions, 1, "it came late, and in between");
         let lone = of(&[-40, -5, 100, 200]);

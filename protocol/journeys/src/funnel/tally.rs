@@ -5,6 +5,7 @@ use hashbrown::hash_map::Entry;
 
 use super::quick::InDoubt;
 use super::{Count, End, Found, Funnel, Touch, Walker};
+use crate::median::median;
 use crate::people::Events;
 use crate::{Packed, People, Row, Stop, Tally};
 
@@ -87,15 +88,7 @@ impl Counts {
 
     /// Median time from the step before, in milliseconds. `None` if nobody reached the step.
     pub fn median_ms(&mut self, step: usize) -> Option<i64> {
-        let took_ms = self.took_ms.get_mut(step).filter(|took_ms| !took_ms.is_empty())?;
-        let half = took_ms.len() / 2;
-        let is_even = took_ms.len().is_multiple_of(2);
-        let (below, &mut upper, _) = took_ms.select_nth_unstable(half);
-        Some(if is_even {
-            below.iter().max().map_or(upper, |lower| lower.midpoint(upper))
-        } else {
-            upper
-        })
+        median(self.took_ms.get_mut(step)?)
     }
 }
 
