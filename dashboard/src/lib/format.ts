@@ -56,6 +56,7 @@ export function percentTick(value: number): string {
 /** `+- 1.2 %`, or nothing when the figure is exact. */
 export function plusMinus(relative: number | undefined): string | null {
   if (!relative) return null;
+  if (relative >= 1) return "± 100 % or more";
   return `± ${(relative * 100).toFixed(relative < 0.001 ? 3 : relative < 0.01 ? 2 : 1)} %`;
 }
 

@@ -36,6 +36,12 @@ describe("the line under a panel", () => {
     );
   });
 
+  it("understates neither a tiny share nor an unbounded error", () => {
+    expect(line([told({ error: { p50: 1 }, sampled: 0.0001, other_share: 0.0002 })])).toBe(
+      "complete · 16 of 16 shards · p50 ± 100 % or more · < 0.1 % sampled · < 0.1 % in __other__ · 3 ms",
+    );
+  });
+
   it("says what a new metric has not counted, and how to count it", () => {
     const { from, to } = told().receipt;
     const backfill = "tallymesh replay --metric sales";

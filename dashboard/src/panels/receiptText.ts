@@ -26,6 +26,8 @@ function estimates(told: Told[]): [string, string][] {
 const largest = (told: Told[], of: (receipt: Receipt) => number) =>
   Math.max(...told.map((t) => of(t.receipt)));
 const keptOf = (told: Told[]) => -largest(told, (r) => -r.sampled);
+/** Formats a share above 0, which must not be rounded to nothing. */
+const share = (value: number) => (value < 0.001 ? "< 0.1 %" : percent(value));
 const millis = (ms: number) =>
   ms < 1 ? "under 1 ms" : ms < 10_000 ? `${number(ms)} ms` : `${Math.round(ms / 1_000)} s`;
 
@@ -58,8 +60,8 @@ export function line(told: Told[]): string {
   const rounded = estimates(told).map(([name, error]) => `${name} ${error}`);
   const other = largest(told, (r) => r.other_share);
   const kept = keptOf(told);
-  if (kept < 1) rounded.push(`${percent(kept)} sampled`);
-  if (other > 0) rounded.push(`${percent(other)} in __other__`);
+  if (kept < 1) rounded.push(`${share(kept)} sampled`);
+  if (other > 0) rounded.push(`${share(other)} in __other__`);
   // A partial answer is never exact, however precise the available part is.
   if (rounded.length === 0 && !isPartial(told)) rounded.push("exact");
   const parts = [
@@ -103,7 +105,7 @@ function exactness(told: Told[]): string {
   const errors = list(estimates(told).map(([name, error]) => `${name} ${error}`));
   const kept = keptOf(told);
   if (kept < 1) {
-    const sampled = `Only ${percent(kept)} of the events were kept. Counts and sums are scaled up; users, people and sessions are not. Any figure may differ from that of all events.`;
+    const sampled = `Only ${share(kept)} of the events were kept. Counts and sums are scaled up; users, people and sessions are not. Any figure may differ from that of all events.`;
     return errors ? `${sampled} On top of that: ${errors}.` : sampled;
   }
   if (errors) return `Estimated: ${errors}. All else is exact.`;
@@ -145,7 +147,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   const other = largest(told, (r) => r.other_share);
   if (other > 0) {
     exact.push(
-      `${percent(other)} of the events are beyond the limit of groups and stand in __other__.`,
+      `${share(other)} of the events are beyond the limit of groups and stand in __other__.`,
     );
   }
   const age = largest(told, (r) => Math.max(r.freshness_ms ?? 0, r.cache_age_ms ?? 0));

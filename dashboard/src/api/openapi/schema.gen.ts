@@ -5438,8 +5438,9 @@ export interface components {
             /** @description Whether every queried shard responded and included every acknowledged write in the range. */
             complete: boolean;
             /**
-             * @description Relative error by value name, such as 0.01 for 1%. 0 means exact. It covers only the stored
-             *     events: the error of sampling (`sampled`) comes on top.
+             * @description Relative error by value name, such as 0.01 for 1%. 0 means exact, and 1 means 100% or more
+             *     (percentiles near zero, formulas). It covers only the stored events: the error of sampling
+             *     (`sampled`) comes on top.
              */
             error: {
                 [key: string]: number;

@@ -409,13 +409,19 @@ fn footer(receipt: &Receipt) -> String {
     parts.push(format!("grain {}", receipt.grain));
     for (label, error) in receipt.error.iter().filter(|(_, e)| **e > 0.0) {
         let digits = if *error < 0.001 { 3 } else { 1 };
-        parts.push(format!("{label} ±{:.digits$} %", error * 100.0));
+        parts.push(if *error >= 1.0 {
+            format!("{label} ±100 % or more")
+        } else {
+            format!("{label} ±{:.digits$} %", error * 100.0)
+        });
     }
     if receipt.sampled < 1.0 {
         parts.push(format!("{} % sampled", (receipt.sampled * 1e6).round() / 1e4));
     }
-    if receipt.other_share > 0.0 {
+    if receipt.other_share >= 0.001 {
         parts.push(format!("{:.1} % in __other__", receipt.other_share * 100.0));
+    } else if receipt.other_share > 0.0 {
+        parts.push("< 0.1 % in __other__".to_owned());
     }
     match (&receipt.watermark, &receipt.late_open) {
         (Some(watermark), None) => {
@@ -551,6 +557,10 @@ mod tests {
         assert_eq!(footer(&receipt), "a to b · complete · grain 1h · p95 ±1.0 % · 2 ms");
         receipt.error.insert("users".to_owned(), 0.000_04);
         assert!(footer(&receipt).contains(" · users ±0.004 % · "), "{}", footer(&receipt));
+        receipt.error.insert("p95".to_owned(), 1.0);
+        assert!(footer(&receipt).contains(" · p95 ±100 % or more · "), "{}", footer(&receipt));
+        receipt.other_share = 0.000_2;
+        assert!(footer(&receipt).contains(" · < 0.1 % in __other__ · "), "{}", footer(&receipt));
         receipt.sampled = 0.01;
         assert!(footer(&receipt).contains(" · 1 % sampled · "), "{}", footer(&receipt));
         receipt.watermark = Some("w".to_owned());

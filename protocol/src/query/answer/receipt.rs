@@ -105,8 +105,9 @@ pub struct Receipt {
     pub late_open: Option<LateOpen>,
     /// Age of the oldest shard state that was read, in milliseconds.
     pub freshness_ms: u64,
-    /// Relative error by value name, such as 0.01 for 1%. 0 means exact. It covers only the stored
-    /// events: the error of sampling (`sampled`) comes on top.
+    /// Relative error by value name, such as 0.01 for 1%. 0 means exact, and 1 means 100% or more
+    /// (percentiles near zero, formulas). It covers only the stored events: the error of sampling
+    /// (`sampled`) comes on top.
     pub error: BTreeMap<String, f64>,
     /// Share of events kept by sampling (`sampling`), if it affects this query. 1 means that all
     /// events were kept. Counts and sums are scaled up to all events. The relative error of a count

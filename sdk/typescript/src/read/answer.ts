@@ -34,7 +34,7 @@ export interface Receipt extends Covered {
   /** Windows before the watermark that late events have opened again. */
   late_open?: { windows: number; oldest: string } | null | undefined;
   freshness_ms: number | null;
-  /** Relative error by value name; 0 is exact. */
+  /** Relative error by value name; 0 is exact, and 1 is 100 % or more. */
   error: Record<string, number>;
   sampled: number;
   other_share: number;
