@@ -17,6 +17,7 @@ pub mod tables;
 mod tests;
 pub mod unreadable_files;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use tallymesh_lake::windows::OpenFiles;
 use tallymesh_lake::windows::read::ParquetHistory;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry};
+use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::ShardStatus;
 use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread};
 use tallymesh_storage::disk::Disk;
@@ -46,6 +48,7 @@ use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::config;
+use crate::config::tables::{TABLES, TableName};
 use disk_budget::DiskBudget;
 use maintenance::Maintenance;
 pub use store::StoreListing;
@@ -330,6 +333,15 @@ async fn apply(
 
 fn led(router: &ShardRouter) -> Vec<ShardId> {
     router.status().iter().filter(|shard| is_led(shard)).map(|shard| ShardId(shard.shard)).collect()
+}
+
+/// Every table of every tenant, whether or not it has files.
+fn all_tables(router: &ShardRouter) -> impl Iterator<Item = TableName> {
+    let mut tenants: BTreeSet<Tenant> = router.agreed().state().tenants.keys().cloned().collect();
+    tenants.insert(Tenant::default());
+    tenants
+        .into_iter()
+        .flat_map(|tenant| TABLES.map(|(_, of)| TableName { tenant: tenant.clone(), of }))
 }
 
 fn is_led(shard: &ShardStatus) -> bool {

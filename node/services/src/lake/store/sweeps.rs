@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::client::Store;
 use crate::lake::disk_budget::has_evicted;
-use crate::lake::{History, led, look};
+use crate::lake::{History, all_tables, led, look};
 
 /// Maximum number of files that one sweep deletes. The next one follows at once.
 const SWEPT_FILES_MAX: usize = 4_096;
@@ -92,11 +92,17 @@ impl Named {
     }
 }
 
-/// Whether a file is in a folder that shards write to. People put their own files beside those.
-fn is_in_table(name: &str) -> bool {
-    let mut folders = name.split('/').skip(1);
-    let is_table = |table: &str| table == "events" || table.starts_with("rollups_");
-    folders.next().is_some_and(is_table) && folders.next() == Some("data")
+/// The folders that shards write to. People put their own files beside those, and copies of them.
+struct TableFolders(HashSet<String>);
+
+impl TableFolders {
+    fn of(router: &ShardRouter) -> Self {
+        Self(all_tables(router).map(|table| table.folder()).collect())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        name.split_once("/data/").is_some_and(|(folder, _)| self.0.contains(folder))
+    }
 }
 
 impl History {
@@ -135,7 +141,8 @@ impl History {
         }
         if !due.is_empty() {
             let Some(named) = look(router, shard, Named::of).await else { return Ok(0) };
-            due.retain(|name| is_in_table(name) && !named.has(name));
+            let folders = TableFolders::of(router);
+            due.retain(|name| folders.has(name) && !named.has(name));
             due.truncate(SWEPT_FILES_MAX);
         }
         if !due.is_empty() {
@@ -249,8 +256,9 @@ impl History {
         if seen.is_empty() {
             return Ok(());
         }
+        let folders = TableFolders::of(router);
         let is_orphan = |shard: ShardId, name: &str, _| {
-            is_in_table(name) && seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
+            folders.has(name) && seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
         };
         let found = store.list_where(&is_orphan, ORPHANS_MAX).await;
         let failure = found.as_ref().err().map(|why| (Instant::now(), why.clone()));

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use super::busy::BUSY;
 use super::shared::FOLDER;
 use super::{PublisherState, Tables};
-use crate::lake::led;
+use crate::config::tables::TableName;
+use crate::lake::{all_tables, led};
 
 /// How often to search for such files.
 const SWEEP_EVERY_MS: i64 = 600_000;
@@ -22,6 +23,8 @@ const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
 /// a pause of the same length.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(10);
 const DELETIONS_AT_ONCE: usize = 8;
+/// Maximum number of tables that one sweep searches for files although they are not open.
+const SEARCHED_TABLES_MAX: usize = 32;
 /// This many failed sweeps in a row are a warning in `/health`.
 pub(super) const WARN_FROM_FAILURES: u32 = 3;
 
@@ -34,6 +37,8 @@ pub struct Sweeper {
     failures: u32,
     /// Unneeded files, each with the time at which it became unneeded.
     unneeded: BTreeMap<String, i64>,
+    /// For each table whose folders in the store have been searched: whether they hold no files.
+    is_empty: BTreeMap<TableName, bool>,
 }
 
 impl Sweeper {
@@ -92,6 +97,7 @@ impl Tables {
         if std::mem::replace(&mut sweeper.publishes, publishes) != publishes {
             // The node that publishes meanwhile may go on using files that this one did not need.
             sweeper.unneeded.clear();
+            sweeper.is_empty.clear();
             sweeper.next_ms = now_ms;
         }
         if now_ms < sweeper.next_ms {
@@ -115,30 +121,11 @@ impl Tables {
         now_ms: i64,
     ) -> Result<(), String> {
         let began = Instant::now();
-        let mut all: BTreeSet<String> = BTreeSet::new();
-        if self.place.is_here() {
-            all.extend(self.place.find("").await?.into_iter().map(|(name, _)| name));
+        let all = if self.place.is_here() {
+            self.list("").await?
         } else {
-            // History files are not deleted here, but by the task that manages history.
-            let told: Vec<String> =
-                self.place.find(FOLDER).await?.into_iter().map(|(name, _)| name).collect();
-            let folder_of = |name: &String| {
-                Some(name.strip_prefix(FOLDER)?.trim_matches('/').rsplit_once('/')?.0.to_owned())
-            };
-            let folders: BTreeSet<String> = told.iter().filter_map(folder_of).collect();
-            for folder in &folders {
-                for of in ["metadata", "recent"] {
-                    all.extend(
-                        self.place
-                            .find(&format!("{folder}/{of}"))
-                            .await?
-                            .into_iter()
-                            .map(|(name, _)| name),
-                    );
-                }
-            }
-            all.extend(told);
-        }
+            self.list_store(sweeper).await?
+        };
         let rebuilt = self.rebuild_damaged(work, &all).await;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
         let mut kept = vec![BUSY.to_owned()];
@@ -152,11 +139,44 @@ impl Tables {
         let is_needed = |name: &str| {
             needed.contains(name) || kept.iter().any(|start| name.starts_with(start.as_str()))
         };
-        let gone = sweeper.gone(all, is_needed, now_ms);
+        let mut gone = sweeper.gone(all, is_needed, now_ms);
+        // These go last, so that they lead the next publisher straight to what is left.
+        gone.sort_by_key(|name| name.starts_with(FOLDER));
         if !sweeper.delete(&gone, |name| self.place.delete(name)).await? {
             sweeper.next_ms = now_ms + (began.elapsed() + DELETING_TIME_MAX).as_millis() as i64;
         }
         rebuilt
+    }
+
+    async fn list(&self, folder: &str) -> Result<BTreeSet<String>, String> {
+        Ok(self.place.find(folder).await?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// The files of open tables in the store, without history files, which another task deletes.
+    /// Listings cost money, so a table's folders are left alone once they were found empty, until it
+    /// is opened again.
+    async fn list_store(&self, sweeper: &mut Sweeper) -> Result<BTreeSet<String>, String> {
+        let mut all = self.list(FOLDER).await?;
+        let table_of = |name: &String| {
+            TableName::from_folder(name.strip_prefix(FOLDER)?.trim_matches('/').rsplit_once('/')?.0)
+        };
+        let mut open: BTreeSet<TableName> = all.iter().filter_map(table_of).collect();
+        open.extend(self.known.lock().keys().cloned());
+        // An earlier publisher may have left files behind that nothing points to.
+        let unsearched =
+            all_tables(&self.router).filter(|name| !sweeper.is_empty.contains_key(name));
+        let unsearched: Vec<_> = unsearched.take(SEARCHED_TABLES_MAX).collect();
+        sweeper.is_empty.extend(open.iter().cloned().chain(unsearched).map(|name| (name, false)));
+        for (name, is_empty) in &mut sweeper.is_empty {
+            if *is_empty {
+                continue;
+            }
+            let mut files = self.list(&format!("{}/metadata", name.folder())).await?;
+            files.extend(self.list(&format!("{}/recent", name.folder())).await?);
+            *is_empty = files.is_empty() && !open.contains(name);
+            all.extend(files);
+        }
+        Ok(all)
     }
 
     /// Has tables written again if one of the files that this node made for them is gone, as after

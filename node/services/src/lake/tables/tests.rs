@@ -199,6 +199,25 @@ async fn the_copies_of_a_table_are_kept_while_its_updates_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn files_that_an_interrupted_sweep_left_behind_are_found_and_deleted() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.send(0..2).await;
+    let mut earlier = Publisher::on(&node);
+    assert_eq!(earlier.update(node.now_ms()).await.rows, 2);
+    assert!(!earlier.copies().is_empty());
+    let folder = store.path().join(node.router.cluster_id());
+    std::fs::remove_dir_all(folder.join(shared::FOLDER)).expect("removes");
+
+    // Nobody asks the next process for the table.
+    let mut restarted = Publisher::on(&node);
+    restarted.tables.known.lock().clear();
+    assert_eq!(restarted.sweep().await, BTreeSet::new());
+    assert_eq!(restarted.tables.place.find("default/events/metadata").await, Ok(Vec::new()));
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_audit_of_tables_leaves_the_files_that_were_moved_to_the_store_to_the_cold_layer() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;

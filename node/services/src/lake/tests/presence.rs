@@ -125,7 +125,8 @@ async fn another_store_is_swept_and_written_to_only_once_it_is_accepted() {
     let Node { history, router, .. } = &mounted.node;
     mounted.unmount();
     let orphan = mounted.plant(&name(9));
-    let foreign = mounted.plant("exports/0-january.parquet");
+    let foreign = ["exports", "default.bak/events/data", "default/rollups_1m_backup/data"]
+        .map(|folder| mounted.plant(&format!("{folder}/0-january.parquet")));
     for is_accepted in [false, true] {
         for now_ms in [0, DAY_MS] {
             history.sweep(router, SHARD, now_ms).await.expect("answers");
@@ -133,7 +134,7 @@ async fn another_store_is_swept_and_written_to_only_once_it_is_accepted() {
         assert_eq!((!orphan.exists(), mounted.uploads(history).await), (is_accepted, is_accepted));
         mounted.plant("_accepted");
     }
-    assert_eq!((history.status().failure, foreign.exists()), (None, true));
+    assert_eq!((history.status().failure, foreign.map(|file| file.exists())), (None, [true; 3]));
     router.shutdown().await;
 }
 
