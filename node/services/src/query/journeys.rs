@@ -334,7 +334,7 @@ impl Run {
         prepared: PreparedFunnel,
         place: OwnedSemaphorePermit,
     ) -> Result<FunnelAnswer, Problem> {
-        let sampled = self.sampled(&prepared.asked, query.number.partial).await?;
+        let sampled = self.sampled(&prepared.asked).await;
         let asked = query.clone();
         let (mut gathered, _later) = self.gather(&prepared.asked, query.number.partial).await?;
         // It makes sense to exclude what has not happened yet, so only a likely typo is refused.
@@ -457,7 +457,7 @@ impl Run {
             }
         };
         let mut gathered = self.gather_people(&prepared, ids, partial).await?;
-        let sampled = self.sampled(&prepared.asked, partial).await?;
+        let sampled = self.sampled(&prepared.asked).await;
         let work = move |should_stop: Stop<'_>| {
             let _place = place;
             let people = gathered.all.people(&prepared.asked);

@@ -266,7 +266,7 @@ impl Run {
             let mut least = 1.0_f64;
             for range in prepared.earlier.iter().chain([&prepared.current]) {
                 if let Some(asked) = range.shard_query.people_asked() {
-                    least = least.min(self.sampled(&asked, prepared.query.partial).await?);
+                    least = least.min(self.sampled(&asked).await);
                 }
             }
             least

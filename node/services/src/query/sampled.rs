@@ -1,8 +1,9 @@
 //! Computes what share of the events behind an answer was kept by sampling.
 
+use std::time::Duration;
+
 use tallymesh_actors::Agreed;
 use tallymesh_protocol::definition::DefinitionSet;
-use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::journeys::ShardRowsQuery;
 use tallymesh_protocol::query::plan::kept_around;
 use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
@@ -10,8 +11,12 @@ use tallymesh_protocol::query::request::{MetricQuery, MetricSelector, Partial, P
 use tallymesh_protocol::sampling::WHOLE;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::WEIGHT_ONE;
+use tokio::time::Instant;
 
 use super::Run;
+
+/// Time for counting the weights of all sampled names behind an answer about people.
+const COUNTING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The share of events that sampling has kept; 1 if nothing was sampled. It is derived from the
 /// counted weights, because the sampling rate may have changed within the range.
@@ -57,18 +62,13 @@ pub fn share_kept<'g>(
 
 impl Run {
     /// The lowest share that was kept of any event name that a query about people reads. Their
-    /// rows have no weights, so windows are read, but only for the names in the setting.
-    ///
-    /// # Errors
-    /// As [`Self::answer`].
-    pub(super) async fn sampled(
-        &self,
-        asked: &ShardRowsQuery,
-        partial: Partial,
-    ) -> Result<f64, Problem> {
+    /// rows have no weights, so windows are read, but only for the names in the setting. For those
+    /// that cannot be read in time, the setting is reported.
+    pub(super) async fn sampled(&self, asked: &ShardRowsQuery) -> f64 {
         let agreed = self.service().agreed();
         let sampling = &agreed.intake().sampling;
         let range = TimeRange { from_ms: asked.from_ms, to_ms: asked.to_ms.saturating_add(1) };
+        let until = Instant::now() + COUNTING_TIME_MAX.min(self.left() / 4);
         let mut least = 1.0_f64;
         for name in sampling.events.keys().chain(sampling.people.keys()) {
             let is_read = asked
@@ -76,35 +76,31 @@ impl Run {
                 .iter()
                 .any(|pattern| pattern.names.as_ref().is_none_or(|names| names.contains(name)));
             if is_read {
-                let counted = Box::pin(self.count_around(name, range, partial)).await?;
+                let counted = Box::pin(self.count_around(name, range, until)).await;
                 let metric = MetricSelector::Event(name.clone());
                 least = least.min(share_kept(&agreed, &self.caller().tenant, &metric, &counted));
             }
         }
-        Ok(least)
+        least
     }
 
-    /// Counts the events of a name in the windows that contain a range. `None` if there are no such
-    /// windows.
-    async fn count_around(
-        &self,
-        name: &str,
-        range: TimeRange,
-        partial: Partial,
-    ) -> Result<Option<Gathered>, Problem> {
+    /// Counts the events of a name in the windows that contain a range.
+    async fn count_around(&self, name: &str, range: TimeRange, until: Instant) -> Option<Gathered> {
+        // A share gives away the counts that it was made from.
+        if self.caller().is_narrowed() {
+            return None;
+        }
+        let left = until.checked_duration_since(Instant::now())?;
         let (tenant, now_ms) = (&self.caller().tenant, self.service().now_ms());
         let kept = self.service().agreed().retention_of(tenant, name);
         let period = Period::Between(kept_around(range, kept, now_ms));
-        let query = MetricQuery { partial, ..MetricQuery::new(name, period) };
+        let query = MetricQuery { partial: Partial::Allow, ..MetricQuery::new(name, period) };
         // A defined metric of the same name may count other events.
         let prepared =
-            PreparedQuery::new(query, tenant.as_str(), &DefinitionSet::default(), kept, now_ms);
-        let Ok(prepared) = prepared else { return Ok(None) };
+            PreparedQuery::new(query, tenant.as_str(), &DefinitionSet::default(), kept, now_ms)
+                .ok()?;
         let router = &self.service().shared.router;
-        let told = router.query(prepared.current.shard_query.clone(), self.left(), partial).await;
-        match prepared.gather(router.shards().into(), told.answers) {
-            Err(problem) if problem.code == ErrorCode::UnknownMetric => Ok(None),
-            counted => counted.map(Some),
-        }
+        let told = router.query(prepared.current.shard_query.clone(), left, Partial::Allow).await;
+        prepared.gather(router.shards().into(), told.answers).ok()
     }
 }

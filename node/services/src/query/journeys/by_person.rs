@@ -146,7 +146,7 @@ impl Run {
         place: OwnedSemaphorePermit,
         work: impl FnOnce(&People, &Gathering, JourneyReceipt, Stop<'_>) -> Option<T> + Send + 'static,
     ) -> Result<T, Problem> {
-        let sampled = self.sampled(&asked.rows, asked.number.partial).await?;
+        let sampled = self.sampled(&asked.rows).await;
         let (mut gathered, _later) = self.gather(&asked.rows, asked.number.partial).await?;
         // A step that matches no event may have a misspelt name.
         let fits = gathered.all.fits();
