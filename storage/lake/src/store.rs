@@ -12,6 +12,7 @@ mod error;
 mod explain;
 mod listing;
 mod repair;
+mod staged;
 
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;

@@ -199,6 +199,11 @@ impl<'a> Vault<'a> {
         for digest in there.difference(&needed) {
             self.remove_piece(digest).await?;
         }
+        let folders: Vec<String> =
+            FOLDERS.chars().map(|digit| format!("{OBJECTS}/{}/{digit}", self.cluster)).collect();
+        if let Err(error) = self.place.delete_staged(folders).await {
+            tracing::warn!(error, "cannot delete the unfinished files of interrupted backups");
+        }
         Ok(old.len())
     }
 }

@@ -19,6 +19,10 @@ impl Place {
         match *self {}
     }
 
+    pub async fn delete_staged(&self, _: Vec<String>) -> Result<(), String> {
+        match *self {}
+    }
+
     pub async fn read(&self, _: &str) -> Result<Option<Bytes>, String> {
         match *self {}
     }

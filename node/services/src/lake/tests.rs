@@ -10,6 +10,7 @@ mod fetching;
 mod losses;
 mod maintenance;
 pub(super) mod presence;
+mod sweeps;
 mod uploads;
 
 use std::ops::Range;

@@ -85,7 +85,7 @@ pub(super) fn without_loops(
 }
 
 /// The shard that wrote a file, if that is a history file.
-fn shard_of(file_name: &str) -> Option<ShardId> {
+pub(super) fn shard_of(file_name: &str) -> Option<ShardId> {
     let (number, _) = file_name.strip_suffix(".parquet")?.split_once('-')?;
     // What is listed may be deleted, and `01` is no name that a shard gives.
     number.parse().ok().filter(|shard: &u16| shard.to_string() == number).map(ShardId)

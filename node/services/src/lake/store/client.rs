@@ -159,6 +159,11 @@ impl Store {
         self.0.write(name, bytes).await.map_err(|error| error.to_string())
     }
 
+    /// Deletes what crashes have left of writes to these folders.
+    pub async fn delete_staged(&self, folders: Vec<String>) -> Result<(), String> {
+        self.0.delete_staged(folders).await.map_err(|error| error.to_string())
+    }
+
     pub async fn read(&self, name: &str) -> Result<Option<Bytes>, String> {
         self.0.read(name).await.map_err(|error| error.to_string())
     }

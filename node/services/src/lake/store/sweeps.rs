@@ -27,6 +27,8 @@ const LISTING_WARNING_FOR: Duration = Duration::from_secs(7 * 3_600);
 const CACHE_SWEEP_AFTER: Duration = Duration::from_secs(30);
 const CACHE_SWEEP_EVERY: Duration = Duration::from_secs(3_600);
 const CACHE_SWEEP_RETRY_AFTER: Duration = Duration::from_secs(300);
+/// The folders that nodes write to, other than those of tables.
+const OWN_FOLDERS: [&str; 5] = ["_copies", "_nodes", "_orphans", "_runs", "_tables"];
 
 /// What a node remembers from one sweep to the next.
 #[derive(Default)]
@@ -102,6 +104,15 @@ impl TableFolders {
 
     fn has(&self, name: &str) -> bool {
         name.split_once("/data/").is_some_and(|(folder, _)| self.0.contains(folder))
+    }
+
+    /// All folders in which a crash may leave an unfinished file.
+    fn written(&self) -> Vec<String> {
+        let mut all = Vec::from(OWN_FOLDERS.map(str::to_owned));
+        for table in &self.0 {
+            all.extend(["data", "recent", "metadata"].map(|kind| format!("{table}/{kind}")));
+        }
+        all
     }
 }
 
@@ -271,6 +282,14 @@ impl History {
                 self.record_orphans(store, router, shard, found, is_current, now_ms).await;
             // One list that cannot be read or written must not keep the others.
             outcome = outcome.and(recorded);
+        }
+        // After a loss, even an unfinished upload may be the last copy.
+        let has_loss = router.agreed().losses().keys().next().is_some();
+        if !has_loss
+            && router.has_current_settings()
+            && let Err(why) = store.delete_staged(folders.written()).await
+        {
+            *self.sweeps.listing_failure.lock() = Some((Instant::now(), why));
         }
         outcome
     }

@@ -1,0 +1,61 @@
+//! Tests what sweeps do with files that the store does not list or delete.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use tallymesh_protocol::hash::ShardId;
+
+use super::Node;
+use crate::backup::place::Place;
+use crate::backup::vault::Vault;
+
+const SHARD: ShardId = ShardId(0);
+
+fn plant_old(path: &Path) {
+    fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
+    File::create(path).expect("creates").set_modified(UNIX_EPOCH).expect("dates");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_our_own_abandoned_writes_are_deleted() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.store_events(0..1).await;
+    let folder = store.path().join(node.router.cluster_id());
+    let files = [
+        ("default/events/data/month=2026-01/0-1.parquet#1", false),
+        ("default/events/recent/month=2026-01/recent-0-1.parquet#12", false),
+        ("_tables/default/events/current#1", false),
+        ("default/events/data/0-1.parquet#1.bak", true),
+        ("default/events/data/notes#1", true),
+        ("default.bak/events/data/0-1.parquet#1", true),
+        ("_mine/data/0-1.parquet#1", true),
+    ];
+    for (name, _) in files {
+        plant_old(&folder.join(name));
+    }
+    for link in ["default/rollups_1d", "default/events/data/link"] {
+        symlink(folder.join("_mine"), folder.join(link)).expect("links");
+    }
+    let running = folder.join("default/events/data/0-2.parquet#1");
+    fs::write(&running, "").expect("writes");
+    assert_eq!(node.history.sweep(&node.router, SHARD, node.now_ms()).await, Ok(0));
+    assert_eq!(files.map(|(name, _)| (name, folder.join(name).exists())), files);
+    assert!(running.exists());
+    node.router.shutdown().await;
+}
+
+#[tokio::test]
+async fn pruning_deletes_the_abandoned_writes_of_its_own_cluster() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let staged = ["objects/a/4/4f#1", "objects/b/4/4f#1"].map(|name| dir.path().join(name));
+    for path in &staged {
+        plant_old(path);
+    }
+    plant_old(&dir.path().join("backups/a/last.json"));
+    let place = Place::open(&dir.path().display().to_string()).expect("opens");
+    assert_eq!(Vault::new(&place, "a").prune(0, "last", &[]).await, Ok(1));
+    assert_eq!(staged.map(|path| path.exists()), [false, true]);
+}
