@@ -170,6 +170,7 @@ impl History {
                         self.review_maintenance(router);
                         let led = led(router);
                         self.refusals.keep_only(&led);
+                        self.sweeps.keep_only(&led);
                         inputs.push(Input::LedShards(led));
                     }
                     Some(done) = running.next() => inputs.push(done),
@@ -257,6 +258,7 @@ impl History {
         let of_disk = of_disk.chain(self.disk_budget.sweep_warning());
         let of_sweeps = self.access.warning().or_else(|| self.sweeps.listing_warning());
         let of_sweeps = of_sweeps.into_iter().chain(self.sweeps.cache_warning());
+        let of_sweeps = of_sweeps.chain(self.sweeps.deletion_warning());
         let of_files = self.maintenance.warnings().into_iter().chain(self.upload_retries.warning());
         // If the whole store is away, that is what has to be mended.
         let lost = self.suspects.warning().filter(|_| self.presence.failure().is_none());

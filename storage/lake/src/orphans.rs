@@ -105,6 +105,51 @@ impl Orphans {
     }
 }
 
+/// The orphans that a node has failed to delete. They stay in their lists, and stay due.
+#[derive(Debug, Default)]
+pub struct Undeleted {
+    /// When each file was last tried, UTC milliseconds.
+    tried_ms: BTreeMap<ShardId, BTreeMap<String, i64>>,
+    /// The reason for the last failure.
+    why: String,
+}
+
+impl Undeleted {
+    pub fn note(&mut self, shard: ShardId, name: &str, why: String, now_ms: i64) {
+        self.tried_ms.entry(shard).or_default().insert(name.to_owned(), now_ms);
+        self.why = why;
+    }
+
+    /// Puts untried files first, then those whose attempt is longest ago, so that all get a turn.
+    pub fn order(&self, shard: ShardId, due: &mut [String]) {
+        if let Some(tried_ms) = self.tried_ms.get(&shard) {
+            due.sort_by_cached_key(|name| tried_ms.get(name).copied());
+        }
+    }
+
+    /// Forgets the files that are gone, or needed again.
+    pub fn keep_listed(&mut self, shard: ShardId, orphans: &Orphans) {
+        if let Some(tried_ms) = self.tried_ms.get_mut(&shard) {
+            tried_ms.retain(|name, _| orphans.since_ms.contains_key(name));
+        }
+    }
+
+    /// Forgets the shards that others lead by now.
+    pub fn keep_only(&mut self, led: &[ShardId]) {
+        self.tried_ms.retain(|shard, _| led.contains(shard));
+    }
+
+    pub fn warning(&self) -> Option<String> {
+        let name = self.tried_ms.values().flat_map(BTreeMap::keys).next()?;
+        let files: usize = self.tried_ms.values().map(BTreeMap::len).sum();
+        Some(format!(
+            "unused files cannot be deleted (at least {files}, such as {name}), so they stay in \
+             the store with any deleted events in them (the next attempt is within six hours): {}",
+            self.why
+        ))
+    }
+}
+
 /// Lets one listing of the store serve all shards that a node leads. Each shard asks for a listing
 /// at regular intervals, and the first to ask in a round makes it for all.
 #[derive(Debug, Default)]
@@ -137,7 +182,7 @@ pub struct Clearing {
     /// For each shard, when it was first swept since, and whether all that was found then is gone.
     /// Later orphans are not waited for, because merges make new ones all the time.
     shards: BTreeMap<ShardId, (i64, bool)>,
-    /// Shards with orphans that could not be deleted. These are found again as if they were new.
+    /// Shards with orphans that could not be deleted.
     stuck: BTreeSet<ShardId>,
     /// The most bytes that each shard had in the store since its orphans were last gone.
     peak_bytes: BTreeMap<ShardId, u64>,
@@ -361,6 +406,21 @@ mod tests {
             assert_eq!(round(order), [true, false, false]);
         }
         assert_eq!([0, 0].map(|shard| rounds.begins(led[shard], &led[..1])), [true, true]);
+    }
+
+    #[test]
+    fn undeleted_files_go_last_and_are_a_warning_while_their_shard_is_led() {
+        let (shard, mut undeleted) = (ShardId(0), Undeleted::default());
+        undeleted.note(shard, "a", "locked".to_owned(), 2);
+        undeleted.note(shard, "b", "locked".to_owned(), 1);
+        let mut due = ["a", "b", "c"].map(str::to_owned);
+        undeleted.order(shard, &mut due);
+        assert_eq!(due, ["c", "b", "a"]);
+        undeleted.keep_listed(shard, &sweep(&Orphans::default(), &["b"], 0));
+        undeleted.keep_only(&[shard]);
+        assert!(undeleted.warning().unwrap().contains("at least 1, such as b"));
+        undeleted.keep_only(&[]);
+        assert_eq!(undeleted.warning(), None);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS};
+use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS, Undeleted};
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
@@ -21,6 +21,8 @@ use crate::lake::{History, all_tables, led, look};
 const SWEPT_FILES_MAX: usize = 4_096;
 /// Maximum number of requests to delete a file that run at once.
 const DELETIONS_MAX: usize = 16;
+/// A sweep stops deleting once none of its requests has succeeded for this long.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(2);
 /// A failed listing is a warning for this long at most: the next may be up to another node.
 const LISTING_WARNING_FOR: Duration = Duration::from_secs(7 * 3_600);
 /// Time in which the replicas on a node that has started are expected to be open.
@@ -37,6 +39,7 @@ pub struct Sweeps {
     /// Lists of orphans that the store did not take. A full store takes none, and would stay full
     /// if that kept orphans from becoming due.
     unsaved: Mutex<BTreeMap<ShardId, Orphans>>,
+    undeleted: Mutex<Undeleted>,
     /// Has a clone for each backup or replay that is reading files.
     readers: Arc<()>,
     /// When and why the last listing failed. One foreign object with an odd name is enough for
@@ -55,6 +58,15 @@ impl Sweeps {
                  deleted events in them (the next is within six hours): {why}"
             )
         })
+    }
+
+    pub fn deletion_warning(&self) -> Option<String> {
+        self.undeleted.lock().warning()
+    }
+
+    /// Leaves the warnings about other shards to their leaders.
+    pub fn keep_only(&self, led: &[ShardId]) {
+        self.undeleted.lock().keep_only(led);
     }
 
     pub fn cache_warning(&self) -> Option<String> {
@@ -130,7 +142,7 @@ impl History {
     }
 
     /// Deletes some of the shard's files in the store that it has not referred to for long enough,
-    /// and returns their number. If none is due, searches the store for more, unless another
+    /// and returns their number. If that is zero, searches the store for more, unless another
     /// shard has done that in this round.
     pub(in crate::lake) async fn sweep(
         &self,
@@ -154,16 +166,19 @@ impl History {
             let Some(named) = look(router, shard, Named::of).await else { return Ok(0) };
             let folders = TableFolders::of(router);
             due.retain(|name| folders.has(name) && !named.has(name));
+            self.sweeps.undeleted.lock().order(shard, &mut due);
             due.truncate(SWEPT_FILES_MAX);
         }
-        if !due.is_empty() {
-            // Delete before writing, because a full store takes no writes.
-            let deleted = self.delete_orphans(store, shard, &due).await;
-            let saved = self.sweeps.save(store, shard, orphans.without(&due)).await;
+        // Delete before writing, because a full store takes no writes.
+        let deleted = self.delete_orphans(store, shard, &due, now_ms).await;
+        if !deleted.is_empty() {
+            let left = orphans.without(&deleted);
+            self.sweeps.undeleted.lock().keep_listed(shard, &left);
+            let saved = self.sweeps.save(store, shard, left).await;
             if let Err(error) = saved {
                 tracing::debug!(%shard, error, "cannot write the list of unused files yet");
             }
-            return deleted;
+            return Ok(deleted.len() as u64);
         }
         let led = led(router);
         let begins_round = self.sweeps.rounds.lock().begins(shard, &led);
@@ -216,14 +231,16 @@ impl History {
         store.delete_leftovers()
     }
 
-    /// Returns the number of files that were deleted, or the reason if none was.
+    /// Returns the files that were deleted. Failures are only a warning: a store that locks
+    /// objects may refuse for years, and still takes uploads.
     async fn delete_orphans(
         &self,
         store: &Store,
         shard: ShardId,
         due: &[String],
-    ) -> Result<u64, String> {
-        let (mut deleted, mut failure) = (0, None);
+        now_ms: i64,
+    ) -> Vec<String> {
+        let (mut deleted, mut succeeded_at) = (Vec::new(), Instant::now());
         for names in due.chunks(DELETIONS_MAX) {
             let mut deletions = Vec::with_capacity(names.len());
             for name in names {
@@ -231,18 +248,26 @@ impl History {
                 self.open_events.forget(name);
                 deletions.push(store.delete(name));
             }
-            // One file that cannot be deleted must not keep the others. It is found again.
             let outcomes = join_all(deletions).await;
-            let done = outcomes.iter().flatten().count() as u64;
-            (deleted, failure) = (deleted + done, outcomes.into_iter().find_map(Result::err));
-            if done == 0 {
+            for (name, outcome) in names.iter().zip(outcomes) {
+                match outcome {
+                    Ok(()) => {
+                        deleted.push(name.clone());
+                        succeeded_at = Instant::now();
+                    }
+                    Err(why) => self.sweeps.undeleted.lock().note(shard, name, why, now_ms),
+                }
+            }
+            if succeeded_at.elapsed() >= FAILING_TIME_MAX {
                 break;
             }
         }
-        if deleted < due.len() as u64 {
+        if deleted.len() < due.len() {
             self.disk_budget.note_stuck_orphans(shard);
+            let error = self.sweeps.deletion_warning().unwrap_or_default();
+            tracing::warn!(%shard, error, "a sweep has left unused files in the store");
         }
-        failure.filter(|_| deleted == 0).map_or(Ok(deleted), Err)
+        deleted
     }
 
     /// Lists the store once, and records the orphans of all shards in `led` that answer. A file is
@@ -319,6 +344,7 @@ impl History {
         }
         found.retain(|name| !named.has(name));
         let orphans = before.after_sweep(found, loss, listed_ms);
+        self.sweeps.undeleted.lock().keep_listed(shard, &orphans);
         if is_current {
             self.disk_budget.note_orphans(shard, listed_ms, &orphans);
         }

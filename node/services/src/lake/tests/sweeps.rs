@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use tallymesh_lake::orphans::{GRACE_MS, Orphans};
 use tallymesh_protocol::hash::ShardId;
 
 use super::Node;
@@ -58,4 +59,38 @@ async fn pruning_deletes_the_abandoned_writes_of_its_own_cluster() {
     let place = Place::open(&dir.path().display().to_string()).expect("opens");
     assert_eq!(Vault::new(&place, "a").prune(0, "last", &[]).await, Ok(1));
     assert_eq!(staged.map(|path| path.exists()), [false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orphans_that_cannot_be_deleted_stay_due_and_hold_up_nothing() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.store_events(0..1).await;
+    let (history, router) = (&node.history, &node.router);
+    let folder = store.path().join(router.cluster_id());
+    let due = |now_ms: i64| {
+        let json = fs::read(folder.join(Orphans::object_name(SHARD))).expect("reads");
+        Orphans::from_json(&json).due(now_ms, GRACE_MS)
+    };
+    let warns = || history.warnings("").concat().contains("unused files cannot be deleted");
+    let names = Vec::from_iter((10..28).map(|at| format!("default/events/data/0-{at}.parquet")));
+    for name in &names[..17] {
+        plant_old(&folder.join(name));
+    }
+    assert_eq!(history.sweep(router, SHARD, 0).await, Ok(0));
+    // Nobody can unlink a folder, whoever runs the test.
+    for name in &names[..16] {
+        fs::remove_file(folder.join(name)).expect("removes");
+        fs::create_dir(folder.join(name)).expect("creates");
+    }
+    assert_eq!(history.sweep(router, SHARD, GRACE_MS).await, Ok(1));
+    assert_eq!(due(GRACE_MS), names[..16]);
+    assert!(warns());
+
+    // All deletions fail. The search still follows, and finds that those files are gone.
+    plant_old(&folder.join(&names[17]));
+    assert_eq!(history.sweep(router, SHARD, GRACE_MS).await, Ok(0));
+    assert_eq!(due(2 * GRACE_MS), names[17..]);
+    assert!(!warns());
+    router.shutdown().await;
 }
