@@ -176,7 +176,8 @@ fn is_transient(error: &io::Error) -> bool {
 }
 
 impl SealedSocket {
-    /// Encodes an envelope into the buffer, after the space for the header. Returns the total size.
+    /// Encodes an envelope into the buffer, after the space for the header. Returns the total size,
+    /// or `None` if the relay did not deliver it in time, as on a starved machine.
     async fn encode(&mut self, envelope: ChitchatEnvelope) -> anyhow::Result<Option<usize>> {
         // Discard datagrams left over from an interrupted call.
         while self.relay.try_recv(&mut self.sent).is_ok() {}
@@ -185,8 +186,10 @@ impl SealedSocket {
             tokio::time::timeout(RELAY_TIMEOUT, self.relay.recv(&mut self.sent[HEAD_BYTES..]))
                 .await;
         let bytes = HEAD_BYTES + encoded;
-        Ok(matches!(came, Ok(Ok(came)) if came == encoded && bytes <= DATAGRAM_BYTES_MAX)
-            .then_some(bytes))
+        // One that is too large may have been cut short by the buffer.
+        let is_known =
+            bytes > DATAGRAM_BYTES_MAX || matches!(came, Ok(Ok(came)) if came == encoded);
+        Ok(is_known.then_some(bytes))
     }
 
     fn note_dropped(&mut self, from: SocketAddr, bytes: usize) {
@@ -229,13 +232,17 @@ impl Socket for SealedSocket {
         envelope: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
         let Some(bytes) = self.encode(envelope).await? else {
+            tracing::debug!(%to, "did not send a gossip datagram that was not encoded in time");
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        };
+        if bytes > DATAGRAM_BYTES_MAX {
             if let Some(count) = self.too_large_log.note(self.clock.monotonic()) {
                 tracing::warn!(
                     %to, count, "did not send a gossip datagram that is too large with its seal"
                 );
             }
             return Ok(SendOutcome { num_bytes_sent: 0 });
-        };
+        }
         let mut num_bytes_sent = 0;
         // Sent once for each cookie: during a rotation other nodes may know only one of them.
         for mac in &self.seal.macs {
