@@ -65,12 +65,15 @@ CREATE OR REPLACE MACRO tm_part(s, bin, a, b, x, y) AS CASE WHEN tm_share((s).st
   ELSE (s).low * tm_share((s).start, a, least(b, x))
     + tm_clamp(tm_value(bin), (s).low, (s).high) * tm_share((s).start, greatest(a, x), least(b, y))
     + (s).high * tm_share((s).start, greatest(a, x, y), b) END;
--- The lambda uses only its arguments: DuckDB 1.5 gives it a struct from outside for the wrong row.
-CREATE OR REPLACE MACRO tm_mean(pairs, whole) AS list_reduce(pairs, lambda a, b: {
-  'bin': b.bin, 'n': a.n + b.n, 's': a.s,
-  'mean': a.mean + tm_part(a.s, b.bin, a.n / a.s.width, (a.n + b.n) / a.s.width,
-    (b.bin = a.s.first)::INT, a.s.ranks - (b.bin = a.s.last)::INT)
-  }, {'bin': 0, 'n': 0::BIGINT, 's': whole, 'mean': 0::DOUBLE}).mean;
+CREATE OR REPLACE MACRO tm_add(s, seen, mean, bin, n) AS {
+  'bin': bin, 'n': seen + n, 'whole': s,
+  'mean': mean + tm_part(s, bin, seen / (s).width, (seen + n) / (s).width,
+    (bin = (s).first)::INT, (s).ranks - (bin = (s).last)::INT)};
+-- The lambda uses only its arguments: with a struct from outside, DuckDB 1.5 gives wrong results if
+-- there are several groups.
+CREATE OR REPLACE MACRO tm_mean(pairs, whole) AS list_reduce(pairs,
+  lambda tm_sum, tm_pair: tm_add(tm_sum.whole, tm_sum.n, tm_sum.mean, tm_pair.bin, tm_pair.n),
+  {'bin': 0, 'n': 0::BIGINT, 'whole': whole, 'mean': 0::DOUBLE}).mean;
 CREATE OR REPLACE MACRO tm_ranked(pairs, low, high, total, width, q) AS CASE
   WHEN total = 0 THEN NULL WHEN q = 0 THEN low WHEN q = 1 THEN high
   ELSE tm_clamp(tm_mean(list_sort(pairs), {
