@@ -4,7 +4,7 @@
 use std::fs::{self, DirEntry};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::task::spawn_blocking;
 
@@ -28,9 +28,12 @@ impl Lake {
         let Some(root) = self.in_place.clone() else { return Ok(()) };
         let lake = self.clone();
         let task = spawn_blocking(move || {
-            let mut search = Search::default();
-            for folder in folders {
-                let dir = root.join(lake.path(&folder).as_ref());
+            let dir_of = |folder: &String| root.join(lake.path(folder).as_ref());
+            let changed = |folder| dir_of(folder).metadata().and_then(|it| it.modified()).ok();
+            let now = folders.iter().filter_map(changed).max()?.min(SystemTime::now());
+            let mut search = Search { now, is_in_history: false, deleted: 0, failure: None };
+            for folder in &folders {
+                let dir = dir_of(folder);
                 if !dir.ancestors().take_while(|up| *up != root.as_path()).any(Path::is_symlink) {
                     search.is_in_history = folder.ends_with("/data");
                     let searched = search.folder(&dir, 0);
@@ -44,8 +47,10 @@ impl Lake {
     }
 }
 
-#[derive(Default)]
 struct Search {
+    /// The latest change of a folder. The clock that dates files may be that of a file server, and
+    /// by this node's, a running write could seem a day old.
+    now: SystemTime,
     /// Whether only the names of history files count in the current folder.
     is_in_history: bool,
     deleted: usize,
@@ -71,8 +76,7 @@ impl Search {
             return self.folder(&entry.path(), depth + 1);
         }
         if kind.is_file() && self.is_staged(&entry.file_name().to_string_lossy()) {
-            // Files are dated by the system's clock, so a node's `Clock` cannot tell their age.
-            let age = entry.metadata()?.modified()?.elapsed().unwrap_or_default();
+            let age = self.now.duration_since(entry.metadata()?.modified()?).unwrap_or_default();
             if age >= ABANDONED_AFTER {
                 fs::remove_file(entry.path())?;
                 self.deleted += 1;

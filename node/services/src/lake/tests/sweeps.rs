@@ -61,6 +61,17 @@ async fn pruning_deletes_the_abandoned_writes_of_its_own_cluster() {
     assert_eq!(staged.map(|path| path.exists()), [false, true]);
 }
 
+#[tokio::test]
+async fn a_running_write_is_spared_on_a_file_server_whose_clock_is_behind() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = dir.path().join("objects/4f#1");
+    plant_old(&running);
+    File::open(dir.path().join("objects")).expect("opens").set_modified(UNIX_EPOCH).expect("dates");
+    let place = Place::open(&dir.path().display().to_string()).expect("opens");
+    assert_eq!(place.delete_staged(vec!["objects".to_owned()]).await, Ok(()));
+    assert!(running.exists());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn orphans_that_cannot_be_deleted_stay_due_and_hold_up_nothing() {
     let store = tempfile::tempdir().expect("a directory");
