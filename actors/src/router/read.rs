@@ -44,8 +44,8 @@ const fn leader_wait(partial: Partial) -> Duration {
 /// After this time without an answer, followers are queried as well as the leader.
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
 
-/// Waits for followers after their leader has failed. They get half of the time that is left, so that
-/// one which hangs leaves time for a partial answer.
+/// Waits for followers after their leader has failed. They get half of the time that is left, so
+/// that one which hangs leaves time for a partial answer.
 async fn wait_for_followers<T: Default>(deadline: Instant, answers: impl Future<Output = T>) -> T {
     let left = deadline.saturating_duration_since(Instant::now());
     tokio::time::timeout(left / 2, answers).await.unwrap_or_default()

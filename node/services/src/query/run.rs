@@ -14,6 +14,7 @@ use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::{Answer, LateOpen, Lost, PartialAnswer, Uncounted};
 use tallymesh_protocol::query::events::{EventsPage, PreparedEvents};
 use tallymesh_protocol::query::gap::{self, GAPS_MAX};
+use tallymesh_protocol::query::journeys::ShardRowsQuery;
 use tallymesh_protocol::query::plan::plan_windows;
 use tallymesh_protocol::query::prepared::{
     Gathered, PreparedQuery, QueryRange, in_formula, unknown_metric,
@@ -24,7 +25,7 @@ use tallymesh_protocol::query::request::{
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_replica::status::ShardAnswer;
 
-use super::sampled::share_kept;
+use super::sampled::{Weights, share_kept};
 use super::write_token::UnappliedWrite;
 use super::{QueryService, late};
 use crate::request::caller::Caller;
@@ -85,6 +86,14 @@ impl Run {
     /// What remains of the timeout.
     pub fn left(&self) -> Duration {
         self.timeout.saturating_sub(self.age())
+    }
+
+    /// The share that sampling has kept of the events behind an answer about people.
+    pub(super) async fn sampled(&self, asked: &ShardRowsQuery) -> f64 {
+        let (router, agreed) = (&self.service.shared.router, self.service.agreed());
+        let now_ms = self.service.now_ms();
+        let weights = Weights { router, agreed: &agreed, caller: &self.caller, now_ms };
+        weights.least_share(asked, self.left()).await
     }
 
     /// Answers a query, from windows rather than raw events where possible.

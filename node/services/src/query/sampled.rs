@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tallymesh_actors::Agreed;
+use tallymesh_actors::{Agreed, ShardRouter};
 use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::query::journeys::ShardRowsQuery;
 use tallymesh_protocol::query::plan::kept_around;
@@ -13,7 +13,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 use tokio::time::Instant;
 
-use super::Run;
+use crate::request::caller::Caller;
 
 /// Time for counting the weights of all sampled names behind an answer about people.
 const COUNTING_TIME_MAX: Duration = Duration::from_secs(3);
@@ -60,15 +60,22 @@ pub fn share_kept<'g>(
     unweighted / weights as f64
 }
 
-impl Run {
+/// Finds out what was sampled for a query about people.
+pub(super) struct Weights<'a> {
+    pub router: &'a ShardRouter,
+    pub agreed: &'a Agreed,
+    pub caller: &'a Caller,
+    pub now_ms: i64,
+}
+
+impl Weights<'_> {
     /// The lowest share that was kept of any event name that a query about people reads. Their
     /// rows have no weights, so windows are read, but only for the names in the setting. For those
     /// that cannot be read in time, the setting is reported.
-    pub(super) async fn sampled(&self, asked: &ShardRowsQuery) -> f64 {
-        let agreed = self.service().agreed();
-        let sampling = &agreed.intake().sampling;
+    pub(super) async fn least_share(&self, asked: &ShardRowsQuery, left: Duration) -> f64 {
+        let sampling = &self.agreed.intake().sampling;
         let range = TimeRange { from_ms: asked.from_ms, to_ms: asked.to_ms.saturating_add(1) };
-        let until = Instant::now() + COUNTING_TIME_MAX.min(self.left() / 4);
+        let until = Instant::now() + COUNTING_TIME_MAX.min(left / 4);
         let mut least = 1.0_f64;
         for name in sampling.events.keys().chain(sampling.people.keys()) {
             let is_read = asked
@@ -78,7 +85,7 @@ impl Run {
             if is_read {
                 let counted = Box::pin(self.count_around(name, range, until)).await;
                 let metric = MetricSelector::Event(name.clone());
-                least = least.min(share_kept(&agreed, &self.caller().tenant, &metric, &counted));
+                least = least.min(share_kept(self.agreed, &self.caller.tenant, &metric, &counted));
             }
         }
         least
@@ -87,19 +94,19 @@ impl Run {
     /// Counts the events of a name in the windows that contain a range.
     async fn count_around(&self, name: &str, range: TimeRange, until: Instant) -> Option<Gathered> {
         // A share gives away the counts that it was made from.
-        if self.caller().is_narrowed() {
+        if self.caller.is_narrowed() {
             return None;
         }
         let left = until.checked_duration_since(Instant::now())?;
-        let (tenant, now_ms) = (&self.caller().tenant, self.service().now_ms());
-        let kept = self.service().agreed().retention_of(tenant, name);
+        let (tenant, now_ms) = (&self.caller.tenant, self.now_ms);
+        let kept = self.agreed.retention_of(tenant, name);
         let period = Period::Between(kept_around(range, kept, now_ms));
         let query = MetricQuery { partial: Partial::Allow, ..MetricQuery::new(name, period) };
         // A defined metric of the same name may count other events.
         let prepared =
             PreparedQuery::new(query, tenant.as_str(), &DefinitionSet::default(), kept, now_ms)
                 .ok()?;
-        let router = &self.service().shared.router;
+        let router = self.router;
         let told = router.query(prepared.current.shard_query.clone(), left, Partial::Allow).await;
         prepared.gather(router.shards().into(), told.answers).ok()
     }

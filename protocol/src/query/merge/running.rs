@@ -144,8 +144,8 @@ fn known(aggregate: &Aggregate, values: &Accumulator) -> Option<f64> {
         .or_else(|| (aggregate.has_zero() && values.value_count == 0).then_some(0.0))
 }
 
-/// The relative error of the average of steps with different signs. 0 for other steps, whose average
-/// is no further off than the worst of them.
+/// The relative error of the average of steps with different signs. 0 for other steps, whose
+/// average is no further off than the worst of them.
 fn error_of_cancelling(steps: impl Iterator<Item = Step> + Clone) -> f64 {
     let values = steps.clone().map(|step| step.value);
     if values.clone().all(|value| value >= 0.0) || values.clone().all(|value| value <= 0.0) {

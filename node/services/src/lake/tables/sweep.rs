@@ -153,8 +153,8 @@ impl Tables {
     }
 
     /// The files of open tables in the store, without history files, which another task deletes.
-    /// Listings cost money, so a table's folders are left alone once they were found empty, until it
-    /// is opened again.
+    /// Listings cost money, so a table's folders are left alone once they were found empty, until
+    /// it is opened again.
     async fn list_store(&self, sweeper: &mut Sweeper) -> Result<BTreeSet<String>, String> {
         let mut all = self.list(FOLDER).await?;
         let table_of = |name: &String| {

@@ -164,7 +164,7 @@ mod tests {
             unit in prop::sample::select(vec![1e-13, 1e-3, 1.0, 1e300]),
             q in 0.0..=1.0f64,
         ) {
-            let mut values: Vec<f64> = steps.into_iter().map(|n: i32| f64::from(n) * unit).collect();
+            let mut values = Vec::from_iter(steps.into_iter().map(|n: i32| f64::from(n) * unit));
             values.sort_by(f64::total_cmp);
             let at = q * (values.len() - 1) as f64;
             let (below, above) = (values[at.floor() as usize], values[at.ceil() as usize]);
