@@ -121,7 +121,10 @@ impl Undeleted {
     }
 
     /// Puts untried files first, then those whose attempt is longest ago, so that all get a turn.
+    /// Old and new untried files alternate, because a restart forgets which ones are locked.
     pub fn order(&self, shard: ShardId, due: &mut [String]) {
+        let count = due.len();
+        (1..count / 2).step_by(2).for_each(|at| due.swap(at, count - at));
         if let Some(tried_ms) = self.tried_ms.get(&shard) {
             due.sort_by_cached_key(|name| tried_ms.get(name).copied());
         }
@@ -416,6 +419,9 @@ mod tests {
         let mut due = ["a", "b", "c"].map(str::to_owned);
         undeleted.order(shard, &mut due);
         assert_eq!(due, ["c", "b", "a"]);
+        let mut untried = ["1", "2", "3", "4", "5"].map(str::to_owned);
+        undeleted.order(shard, &mut untried);
+        assert_eq!(untried[..2], ["1", "5"]);
         undeleted.keep_listed(shard, &sweep(&Orphans::default(), &["b"], 0));
         undeleted.keep_only(&[shard]);
         assert!(undeleted.warning().unwrap().contains("at least 1, such as b"));

@@ -37,8 +37,10 @@ pub struct Sweeper {
     failures: u32,
     /// Unneeded files, each with the time at which it became unneeded.
     unneeded: BTreeMap<String, i64>,
-    /// For each table whose folders in the store have been searched: whether they hold no files.
-    is_empty: BTreeMap<TableName, bool>,
+    /// Tables that have been open, and may still have files in the store.
+    watched: BTreeSet<TableName>,
+    /// Tables in which no leftovers were found.
+    empty: BTreeSet<TableName>,
 }
 
 impl Sweeper {
@@ -97,7 +99,7 @@ impl Tables {
         if std::mem::replace(&mut sweeper.publishes, publishes) != publishes {
             // The node that publishes meanwhile may go on using files that this one did not need.
             sweeper.unneeded.clear();
-            sweeper.is_empty.clear();
+            sweeper.empty.clear();
             sweeper.next_ms = now_ms;
         }
         if now_ms < sweeper.next_ms {
@@ -121,10 +123,11 @@ impl Tables {
         now_ms: i64,
     ) -> Result<(), String> {
         let began = Instant::now();
-        let all = if self.place.is_here() {
-            self.list("").await?
+        let (searched, all) = if self.place.is_here() {
+            (Ok(()), self.list("").await?)
         } else {
-            self.list_store(sweeper).await?
+            let mut all = self.list_store(sweeper).await?;
+            (self.add_leftovers(sweeper, &mut all).await, all)
         };
         let rebuilt = self.rebuild_damaged(work, &all).await;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
@@ -145,7 +148,7 @@ impl Tables {
         if !sweeper.delete(&gone, |name| self.place.delete(name)).await? {
             sweeper.next_ms = now_ms + (began.elapsed() + DELETING_TIME_MAX).as_millis() as i64;
         }
-        rebuilt
+        rebuilt.and(searched)
     }
 
     async fn list(&self, folder: &str) -> Result<BTreeSet<String>, String> {
@@ -162,21 +165,38 @@ impl Tables {
         };
         let mut open: BTreeSet<TableName> = all.iter().filter_map(table_of).collect();
         open.extend(self.known.lock().keys().cloned());
-        // An earlier publisher may have left files behind that nothing points to.
-        let unsearched =
-            all_tables(&self.router).filter(|name| !sweeper.is_empty.contains_key(name));
-        let unsearched: Vec<_> = unsearched.take(SEARCHED_TABLES_MAX).collect();
-        sweeper.is_empty.extend(open.iter().cloned().chain(unsearched).map(|name| (name, false)));
-        for (name, is_empty) in &mut sweeper.is_empty {
-            if *is_empty {
-                continue;
-            }
+        sweeper.watched.extend(open.iter().cloned());
+        for name in sweeper.watched.clone() {
             let mut files = self.list(&format!("{}/metadata", name.folder())).await?;
             files.extend(self.list(&format!("{}/recent", name.folder())).await?);
-            *is_empty = files.is_empty() && !open.contains(name);
+            if files.is_empty() && !open.contains(&name) {
+                sweeper.watched.remove(&name);
+            }
             all.extend(files);
         }
         Ok(all)
+    }
+
+    /// Adds the copies that an earlier publisher has left behind with nothing pointing to them. The
+    /// metadata of such tables stays: it may be that of somebody's own table over our files.
+    async fn add_leftovers(
+        &self,
+        sweeper: &mut Sweeper,
+        all: &mut BTreeSet<String>,
+    ) -> Result<(), String> {
+        let is_unknown =
+            |name: &TableName| !sweeper.watched.contains(name) && !sweeper.empty.contains(name);
+        let names: Vec<_> =
+            all_tables(&self.router).filter(is_unknown).take(SEARCHED_TABLES_MAX).collect();
+        let mut outcome = Ok(());
+        for name in names {
+            match self.list(&format!("{}/recent", name.folder())).await {
+                Ok(files) if files.is_empty() => sweeper.empty.extend([name]),
+                Ok(files) => all.extend(files),
+                Err(why) => outcome = Err(why),
+            }
+        }
+        outcome
     }
 
     /// Has tables written again if one of the files that this node made for them is gone, as after

@@ -209,11 +209,22 @@ async fn files_that_an_interrupted_sweep_left_behind_are_found_and_deleted() {
     let folder = store.path().join(node.router.cluster_id());
     std::fs::remove_dir_all(folder.join(shared::FOLDER)).expect("removes");
 
+    let foreign = folder.join("default/events/metadata/00001-mine.metadata.json");
+    std::fs::write(&foreign, "").expect("writes");
+    // This makes listings of another table fail.
+    let odd = folder.join("default/rollups_1d/recent");
+    std::fs::create_dir_all(&odd).expect("creates");
+    std::fs::write(odd.join("a\u{1}"), "").expect("writes");
+
     // Nobody asks the next process for the table.
-    let mut restarted = Publisher::on(&node);
-    restarted.tables.known.lock().clear();
-    assert_eq!(restarted.sweep().await, BTreeSet::new());
-    assert_eq!(restarted.tables.place.find("default/events/metadata").await, Ok(Vec::new()));
+    let Publisher { tables, mut work, .. } = Publisher::on(&node);
+    tables.known.lock().clear();
+    let mut sweeper = Sweeper::default();
+    for now_ms in [0, DAY_MS] {
+        assert!(tables.remove_unneeded(&mut sweeper, &mut work, now_ms).await.is_err());
+    }
+    assert_eq!(tables.place.find("default/events/recent").await, Ok(Vec::new()));
+    assert!(foreign.exists());
     node.router.shutdown().await;
 }
 
