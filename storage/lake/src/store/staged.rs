@@ -30,6 +30,7 @@ impl Lake {
         let task = spawn_blocking(move || {
             let dir_of = |folder: &String| root.join(lake.path(folder).as_ref());
             let changed = |folder| dir_of(folder).metadata().and_then(|it| it.modified()).ok();
+            #[expect(clippy::disallowed_methods, reason = "no `Clock` dates files")]
             let now = folders.iter().filter_map(changed).max()?.min(SystemTime::now());
             let mut search = Search { now, is_in_history: false, deleted: 0, failure: None };
             for folder in &folders {
