@@ -23,7 +23,11 @@ const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
 /// a pause of the same length.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(10);
 const DELETIONS_AT_ONCE: usize = 8;
-/// Maximum number of tables that one sweep searches for files although they are not open.
+/// A sweep stops listing, or deleting, once this many of these requests have failed.
+const FAILED_REQUESTS_MAX: usize = 16;
+/// After this long, one failed listing is enough for that, because each may take as long again.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of tables that one sweep begins to search for files although they are not open.
 const SEARCHED_TABLES_MAX: usize = 32;
 /// This many failed sweeps in a row are a warning in `/health`.
 pub(super) const WARN_FROM_FAILURES: u32 = 3;
@@ -37,10 +41,12 @@ pub struct Sweeper {
     failures: u32,
     /// Unneeded files, each with the time at which it became unneeded.
     unneeded: BTreeMap<String, i64>,
-    /// Tables that have been open, and may still have files in the store.
-    watched: BTreeSet<TableName>,
-    /// Tables in which no leftovers were found.
-    empty: BTreeSet<TableName>,
+    /// Folders in the store that may have files, each with the number of listings that have failed
+    /// in a row. Listings cost money, so one that is found empty is left alone until its table is
+    /// opened again.
+    watched: BTreeMap<String, u32>,
+    /// Tables that have been searched for leftovers.
+    searched: BTreeSet<TableName>,
 }
 
 impl Sweeper {
@@ -52,27 +58,90 @@ impl Sweeper {
         Some(format!("old files of open tables are not being deleted: {why}"))
     }
 
-    /// Deletes files for a limited time. Returns whether that sufficed for all.
+    /// Watches the open tables, and the copies of a few more of `all`: an earlier publisher may have
+    /// left some behind with nothing pointing to them. The metadata of these stays, because it may
+    /// be that of somebody's own table over our files.
+    fn watch(&mut self, open: &[TableName], all: impl Iterator<Item = TableName>) {
+        let new = all.filter(|name| !self.searched.contains(name));
+        let new: Vec<_> = new.take(SEARCHED_TABLES_MAX).collect();
+        let copies = open.iter().chain(&new).map(|name| format!("{}/recent", name.folder()));
+        for folder in copies.chain(open.iter().map(|name| format!("{}/metadata", name.folder()))) {
+            self.watched.entry(folder).or_default();
+        }
+        self.searched.extend(new);
+    }
+
+    /// Adds the files in watched folders to `all`. One that cannot be listed does not hold up the
+    /// others, and is taken to have the unneeded files that it had before.
+    async fn list<F: Future<Output = Result<BTreeSet<String>, String>>>(
+        &mut self,
+        all: &mut BTreeSet<String>,
+        list: impl Fn(String) -> F,
+    ) -> Result<(), String> {
+        let mut folders = Vec::from_iter(self.watched.clone());
+        folders.sort_by_key(|(_, failures)| *failures);
+        let (until, mut errors) = (Instant::now() + FAILING_TIME_MAX, Vec::new());
+        for (folder, failures) in folders {
+            let may_hang = !errors.is_empty() && Instant::now() >= until;
+            if errors.len() >= FAILED_REQUESTS_MAX || may_hang {
+                all.extend(self.unneeded_in(&folder).cloned());
+                continue;
+            }
+            match list(folder.clone()).await {
+                Ok(files) if files.is_empty() => self.watched.remove(&folder),
+                Ok(files) => {
+                    all.extend(files);
+                    self.watched.insert(folder, 0)
+                }
+                Err(why) => {
+                    errors.push(why);
+                    all.extend(self.unneeded_in(&folder).cloned());
+                    self.watched.insert(folder, failures + 1)
+                }
+            };
+        }
+        errors.pop().map_or(Ok(()), Err)
+    }
+
+    fn unneeded_in(&self, folder: &str) -> impl Iterator<Item = &String> {
+        let start = format!("{folder}/");
+        let names = self.unneeded.range(start.clone()..).map(|(name, _)| name);
+        names.take_while(move |name| name.starts_with(&start))
+    }
+
+    /// Whether a file in [`FOLDER`] has to stay, to lead the next publisher to its table's metadata.
+    fn points_to_files(&self, name: &str) -> bool {
+        table_of(name)
+            .is_some_and(|table| self.watched.contains_key(&format!("{}/metadata", table.folder())))
+    }
+
+    /// Deletes files for a limited time. Returns whether that sufficed for all. One that cannot be
+    /// deleted goes to the end of the queue.
     async fn delete<'a, F: Future<Output = Result<(), String>>>(
         &mut self,
         names: &'a [String],
+        now_ms: i64,
         delete: impl Fn(&'a String) -> F,
     ) -> Result<bool, String> {
-        let until = Instant::now() + DELETING_TIME_MAX;
+        let (until, mut errors) = (Instant::now() + DELETING_TIME_MAX, Vec::new());
         for some in names.chunks(DELETIONS_AT_ONCE) {
-            if Instant::now() >= until {
-                return Ok(false);
+            if Instant::now() >= until || errors.len() >= FAILED_REQUESTS_MAX {
+                return errors.pop().map_or(Ok(false), Err);
             }
             // All are awaited even if one fails, so that none arrives after the next update.
             for (deleted, name) in join_all(some.iter().map(&delete)).await.into_iter().zip(some) {
-                deleted?;
-                self.unneeded.remove(name);
+                if let Err(why) = deleted {
+                    errors.push(why);
+                    self.unneeded.insert(name.clone(), now_ms - UNNEEDED_MS + 1);
+                } else {
+                    self.unneeded.remove(name);
+                }
             }
         }
-        Ok(true)
+        errors.pop().map_or(Ok(true), Err)
     }
 
-    /// Returns the files that have been unneeded for long enough to be deleted.
+    /// Returns the files that have been unneeded for long enough to be deleted, oldest first.
     fn gone(
         &mut self,
         all: impl IntoIterator<Item = String>,
@@ -87,8 +156,15 @@ impl Sweeper {
             .unneeded
             .iter()
             .filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) >= UNNEEDED_MS);
-        old.map(|(name, _)| name.clone()).collect()
+        let mut old: Vec<_> = old.filter(|(name, _)| !self.points_to_files(name)).collect();
+        old.sort_by_key(|(_, since_ms)| **since_ms);
+        old.into_iter().map(|(name, _)| name.clone()).collect()
     }
+}
+
+/// The table that a file in [`FOLDER`] is about.
+fn table_of(name: &str) -> Option<TableName> {
+    TableName::from_folder(name.strip_prefix(FOLDER)?.trim_matches('/').rsplit_once('/')?.0)
 }
 
 impl Tables {
@@ -99,7 +175,7 @@ impl Tables {
         if std::mem::replace(&mut sweeper.publishes, publishes) != publishes {
             // The node that publishes meanwhile may go on using files that this one did not need.
             sweeper.unneeded.clear();
-            sweeper.empty.clear();
+            sweeper.searched.clear();
             sweeper.next_ms = now_ms;
         }
         if now_ms < sweeper.next_ms {
@@ -123,11 +199,16 @@ impl Tables {
         now_ms: i64,
     ) -> Result<(), String> {
         let began = Instant::now();
-        let (searched, all) = if self.place.is_here() {
-            (Ok(()), self.list("").await?)
+        let (listed, all) = if self.place.is_here() {
+            (Ok(()), self.list(String::new()).await?)
         } else {
-            let mut all = self.list_store(sweeper).await?;
-            (self.add_leftovers(sweeper, &mut all).await, all)
+            // History files are left out, because another task deletes them.
+            let mut all = self.list(FOLDER.to_owned()).await?;
+            let mut open: Vec<_> = all.iter().filter_map(|name| table_of(name)).collect();
+            open.extend(self.known.lock().keys().cloned());
+            sweeper.watch(&open, all_tables(&self.router));
+            let listed = sweeper.list(&mut all, |folder| self.list(folder)).await;
+            (listed, all)
         };
         let rebuilt = self.rebuild_damaged(work, &all).await;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
@@ -142,61 +223,15 @@ impl Tables {
         let is_needed = |name: &str| {
             needed.contains(name) || kept.iter().any(|start| name.starts_with(start.as_str()))
         };
-        let mut gone = sweeper.gone(all, is_needed, now_ms);
-        // These go last, so that they lead the next publisher straight to what is left.
-        gone.sort_by_key(|name| name.starts_with(FOLDER));
-        if !sweeper.delete(&gone, |name| self.place.delete(name)).await? {
+        let gone = sweeper.gone(all, is_needed, now_ms);
+        if !sweeper.delete(&gone, now_ms, |name| self.place.delete(name)).await? {
             sweeper.next_ms = now_ms + (began.elapsed() + DELETING_TIME_MAX).as_millis() as i64;
         }
-        rebuilt.and(searched)
+        rebuilt.and(listed)
     }
 
-    async fn list(&self, folder: &str) -> Result<BTreeSet<String>, String> {
-        Ok(self.place.find(folder).await?.into_iter().map(|(name, _)| name).collect())
-    }
-
-    /// The files of open tables in the store, without history files, which another task deletes.
-    /// Listings cost money, so a table's folders are left alone once they were found empty, until
-    /// it is opened again.
-    async fn list_store(&self, sweeper: &mut Sweeper) -> Result<BTreeSet<String>, String> {
-        let mut all = self.list(FOLDER).await?;
-        let table_of = |name: &String| {
-            TableName::from_folder(name.strip_prefix(FOLDER)?.trim_matches('/').rsplit_once('/')?.0)
-        };
-        let mut open: BTreeSet<TableName> = all.iter().filter_map(table_of).collect();
-        open.extend(self.known.lock().keys().cloned());
-        sweeper.watched.extend(open.iter().cloned());
-        for name in sweeper.watched.clone() {
-            let mut files = self.list(&format!("{}/metadata", name.folder())).await?;
-            files.extend(self.list(&format!("{}/recent", name.folder())).await?);
-            if files.is_empty() && !open.contains(&name) {
-                sweeper.watched.remove(&name);
-            }
-            all.extend(files);
-        }
-        Ok(all)
-    }
-
-    /// Adds the copies that an earlier publisher has left behind with nothing pointing to them. The
-    /// metadata of such tables stays: it may be that of somebody's own table over our files.
-    async fn add_leftovers(
-        &self,
-        sweeper: &mut Sweeper,
-        all: &mut BTreeSet<String>,
-    ) -> Result<(), String> {
-        let is_unknown =
-            |name: &TableName| !sweeper.watched.contains(name) && !sweeper.empty.contains(name);
-        let names: Vec<_> =
-            all_tables(&self.router).filter(is_unknown).take(SEARCHED_TABLES_MAX).collect();
-        let mut outcome = Ok(());
-        for name in names {
-            match self.list(&format!("{}/recent", name.folder())).await {
-                Ok(files) if files.is_empty() => sweeper.empty.extend([name]),
-                Ok(files) => all.extend(files),
-                Err(why) => outcome = Err(why),
-            }
-        }
-        outcome
+    async fn list(&self, folder: String) -> Result<BTreeSet<String>, String> {
+        Ok(self.place.find(&folder).await?.into_iter().map(|(name, _)| name).collect())
     }
 
     /// Has tables written again if one of the files that this node made for them is gone, as after
@@ -223,6 +258,9 @@ impl Tables {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::{Cell, RefCell};
+    use std::future::ready;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -234,9 +272,60 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok(())
         };
-        assert_eq!(sweeper.delete(&names, slowly).await, Ok(false));
+        assert_eq!(sweeper.delete(&names, 0, slowly).await, Ok(false));
         assert_eq!((began.elapsed().as_secs(), sweeper.unneeded.len()), (10, 20));
-        assert_eq!(sweeper.delete(&names[80..], slowly).await, Ok(true));
+        assert_eq!(sweeper.delete(&names[80..], 0, slowly).await, Ok(true));
+    }
+
+    /// Sweeps a store in which no table is open, and in which requests for some names fail.
+    async fn sweep_for_a_day(store: &mut BTreeSet<String>, fails: impl Fn(&str) -> bool) {
+        let (mut sweeper, store) = (Sweeper::default(), RefCell::new(store));
+        let request = |name: &str| if fails(name) { Err("denied".to_owned()) } else { Ok(()) };
+        let files_in = |folder: &str| -> BTreeSet<String> {
+            store.borrow().iter().filter(|name| name.starts_with(folder)).cloned().collect()
+        };
+        for now_ms in (0..144).map(|round| round * SWEEP_EVERY_MS) {
+            let mut all = files_in(FOLDER);
+            let open: Vec<_> = all.iter().filter_map(|name| table_of(name)).collect();
+            let table = |number| TableName::from_folder(&format!("t{number}/events")).unwrap();
+            sweeper.watch(&open, (10..=50).map(table));
+            let list = |folder: String| ready(request(&folder).map(|()| files_in(&folder)));
+            let _ = sweeper.list(&mut all, list).await;
+            let gone = sweeper.gone(all, |_| false, now_ms);
+            let remove = |name: &String| assert!(store.borrow_mut().remove(name));
+            let delete = |name: &String| ready(request(name).map(|()| remove(name)));
+            let _ = sweeper.delete(&gone, now_ms, delete).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_cannot_be_listed_or_deleted_does_not_keep_other_files() {
+        let copy = |number| format!("t{number}/events/recent/copy");
+        for failing in ["/recent", "/copy"] {
+            let mut store = (10..=50).map(copy).collect();
+            sweep_for_a_day(&mut store, |name| name.ends_with(failing) && name < "t50").await;
+            assert_eq!(store, (10..50).map(copy).collect(), "{failing}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_publisher_finds_the_metadata_that_could_not_be_removed() {
+        for failing in ["/metadata", "/v1"] {
+            let names = ["_tables/t10/events/current", "t10/events/metadata/v1"];
+            let mut store = BTreeSet::from(names.map(str::to_owned));
+            sweep_for_a_day(&mut store, |name| name.ends_with(failing)).await;
+            sweep_for_a_day(&mut store, |_| false).await;
+            assert!(store.is_empty(), "{failing}: {store:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn listings_that_fail_now_and_then_do_not_restart_the_wait() {
+        let mut store = BTreeSet::from(["t10/events/recent/copy".to_owned()]);
+        let fails = Cell::new(false);
+        let every_other = |name: &str| name == "t10/events/recent" && fails.replace(!fails.get());
+        sweep_for_a_day(&mut store, every_other).await;
+        assert!(store.is_empty());
     }
 
     #[test]
