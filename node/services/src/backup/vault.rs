@@ -21,6 +21,8 @@ const OBJECTS: &str = "objects";
 const ENDING: &str = ".json";
 /// Pieces are stored in folders by the first digit of their name, which keeps listings short.
 const FOLDERS: &str = "0123456789abcdef";
+/// After this many failed deletions in a row, the fault is taken to be the store's.
+const FAILED_DELETIONS_MAX: usize = 8;
 
 /// A backup in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,10 +109,6 @@ impl<'a> Vault<'a> {
         self.place.write(&self.name_of(&manifest.id), bytes).await
     }
 
-    pub async fn remove(&self, id: &str) -> Result<(), String> {
-        self.place.delete(&self.name_of(id)).await
-    }
-
     /// Names of all stored pieces.
     pub async fn pieces(&self) -> Result<HashSet<String>, String> {
         let mut all = HashSet::new();
@@ -174,6 +172,19 @@ impl<'a> Vault<'a> {
     /// of deleted backups. `last` is the one that was just made. The last backup before each of the
     /// `losses` stays too. These are given by their ids, which are the epochs that they began.
     pub async fn prune(&self, newest: usize, last: &str, losses: &[u32]) -> Result<usize, String> {
+        let delete = |name: String| async move { self.place.delete(&name).await };
+        self.prune_with(newest, last, losses, delete).await
+    }
+
+    /// A backup that cannot be deleted, as under a legal hold, stays whole. That is an error, but
+    /// the others are deleted all the same.
+    async fn prune_with<F: Future<Output = Result<(), String>>>(
+        &self,
+        newest: usize,
+        last: &str,
+        losses: &[u32],
+        delete: impl Fn(String) -> F,
+    ) -> Result<usize, String> {
         let mut all = ending_with(self.backups().await?, last)?;
         let mut spared = Vec::new();
         for loss in losses {
@@ -192,20 +203,48 @@ impl<'a> Vault<'a> {
         for id in &all {
             needed.extend(self.read(id).await?.pieces().map(|piece| piece.0.clone()));
         }
+        // Those that could not be deleted before are the oldest, so they come last.
+        let names = old.iter().rev().map(|id| self.name_of(id)).collect();
+        let (deleted, of_manifests) = delete_each(names, &delete).await;
+        if deleted.is_empty() {
+            // Where nothing may be deleted, there are ever more manifests to read.
+            of_manifests.clone()?;
+        }
         for id in &old {
-            self.remove(id).await?;
+            if !deleted.contains(&self.name_of(id)) {
+                needed.extend(self.read(id).await?.pieces().map(|piece| piece.0.clone()));
+            }
         }
         let there = self.pieces().await?;
-        for digest in there.difference(&needed) {
-            self.remove_piece(digest).await?;
-        }
+        let names = there.difference(&needed).map(|digest| self.object(digest)).collect();
+        let (_, of_pieces) = delete_each(names, &delete).await;
         let folders: Vec<String> =
             FOLDERS.chars().map(|digit| format!("{OBJECTS}/{}/{digit}", self.cluster)).collect();
         if let Err(error) = self.place.delete_staged(folders).await {
             tracing::warn!(error, "cannot delete the unfinished files of interrupted backups");
         }
-        Ok(old.len())
+        of_manifests.and(of_pieces).map(|()| old.len())
     }
+}
+
+/// Deletes objects. Returns those that are gone, and the first error.
+async fn delete_each<F: Future<Output = Result<(), String>>>(
+    names: Vec<String>,
+    delete: impl Fn(String) -> F,
+) -> (HashSet<String>, Result<(), String>) {
+    let (mut deleted, mut outcome, mut failures) = (HashSet::new(), Ok(()), 0);
+    for name in names {
+        if failures == FAILED_DELETIONS_MAX {
+            break;
+        }
+        if let Err(why) = delete(name.clone()).await {
+            (outcome, failures) = (outcome.and(Err(why)), failures + 1);
+        } else {
+            deleted.insert(name);
+            failures = 0;
+        }
+    }
+    (deleted, outcome)
 }
 
 /// Puts sorted ids in the order in which they are deleted. Those after `last` come from a clock
@@ -224,6 +263,33 @@ fn ending_with(mut ids: Vec<String>, last: &str) -> Result<Vec<String>, String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn backups_that_cannot_be_deleted_stay_whole_and_do_not_keep_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = &Place::open(&dir.path().display().to_string()).unwrap();
+        let vault = Vault::new(place, "c");
+        // Each backup has one piece, with the same name as itself.
+        for id in (10..=22).map(|number| number.to_string()) {
+            let manifest = serde_json::json!({
+                "id": id, "made_ms": 0, "cluster_id": "c", "cluster": "", "node": "",
+                "new_bytes": 0, "metadata": [[id, 0]], "shards": [],
+            });
+            vault.write(&serde_json::from_value(manifest).unwrap()).await.unwrap();
+            vault.put(&Piece(id, 0), Bytes::new()).await.unwrap();
+        }
+        let delete = |name: String| async move {
+            if name.starts_with("backups/c/1") {
+                Err("held".to_owned())
+            } else {
+                place.delete(&name).await
+            }
+        };
+        assert_eq!(vault.prune_with(1, "22", &[], delete).await, Err("held".to_owned()));
+        let left: Vec<_> = (10..20).chain([22]).map(|number| number.to_string()).collect();
+        assert_eq!(vault.backups().await.unwrap(), left);
+        assert_eq!(vault.pieces().await.unwrap(), HashSet::from_iter(left));
+    }
 
     #[test]
     fn a_backup_from_the_future_does_not_displace_the_last_one() {
