@@ -251,6 +251,19 @@ impl Cluster {
         }
     }
 
+    /// Whether a replica has applied what its leader had committed when this was called.
+    pub(crate) async fn has_caught_up(&self, shard: ShardId, replica: &RaftReplica) -> bool {
+        let caught_up = async {
+            if replica.leadership().leads {
+                replica.read_barrier().await.map(drop)
+            } else {
+                self.follow_up(shard).await
+            }
+        };
+        // A leader with a hanging disk or without a majority never answers.
+        matches!(tokio::time::timeout(REQUEST_TIMEOUT, caught_up).await, Ok(Ok(())))
+    }
+
     /// Whether every replica placed on this node is open, votes, and has applied what its leader
     /// had committed when this was called.
     ///
@@ -262,20 +275,10 @@ impl Cluster {
             let Some(replica) = self.replica(ShardId(shard)) else {
                 return Err((shard, "is not open"));
             };
-            let group = replica.group();
-            if !group.voters.contains(&me) {
+            if !replica.group().voters.contains(&me) {
                 return Err((shard, "is still being transferred"));
             }
-            let caught_up = async {
-                if group.leads {
-                    replica.read_barrier().await.map(drop)
-                } else {
-                    self.follow_up(ShardId(shard)).await
-                }
-            };
-            // A leader with a hanging disk or without a majority never answers.
-            let caught_up = tokio::time::timeout(REQUEST_TIMEOUT, caught_up).await;
-            if matches!(caught_up, Ok(Ok(()))) {
+            if self.has_caught_up(ShardId(shard), &replica).await {
                 Ok(())
             } else {
                 Err((shard, "has not caught up, or its shard has no leader"))

@@ -1,7 +1,9 @@
 //! Replicas of shards on different nodes: [`files`] and `backup` transfer their data, `loans`
 //! keeps it meanwhile, [`compare`] finds differences, and [`repair`] replaces wrong replicas.
-//! `raw_damage` finds out who can read raw events that are damaged here.
+//! `raw_damage` finds out who can read raw events that are damaged here. `abandoned` deletes what
+//! was transferred in vain.
 
+mod abandoned;
 mod backup;
 pub mod compare;
 pub mod files;

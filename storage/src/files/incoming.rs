@@ -1,8 +1,8 @@
 //! Receives the files of another replica's snapshot, before the manifest that names them is
 //! installed.
 //!
-//! Once `expect` has announced a manifest, its files are kept until it is committed, even if this
-//! replica commits snapshots of its own meanwhile.
+//! Once `expect` has announced a manifest, its files are kept until it is committed or abandoned,
+//! even if this replica commits snapshots of its own meanwhile.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -56,13 +56,35 @@ impl ShardFiles {
     ) -> Result<Vec<FileRef>, StorageError> {
         let files: Vec<FileRef> = files.into_iter().collect();
         let names: BTreeSet<String> = files.iter().map(|file| file.name.clone()).collect();
+        self.announce(names)?;
+        Ok(files.into_iter().filter(|file| !is_here(file)).collect())
+    }
+
+    /// Replaces the announcement, and deletes the files that only the previous one needed.
+    fn announce(&self, names: BTreeSet<String>) -> Result<(), StorageError> {
         let no_longer = {
             let mut committed = self.shared.committed.lock();
             let before = std::mem::replace(&mut committed.expected, names);
             before.into_iter().filter(|name| !committed.is_needed(name)).collect::<Vec<_>>()
         };
-        no_longer.iter().try_for_each(|name| self.remove(name))?;
-        Ok(files.into_iter().filter(|file| !is_here(file)).collect())
+        let removed = no_longer.iter().try_for_each(|name| self.remove(name));
+        // Otherwise nothing would try to delete them again.
+        removed.inspect_err(|_| self.shared.committed.lock().expected.extend(no_longer))
+    }
+
+    /// Whether files are kept for a snapshot that has not been installed. May wait for the disk.
+    pub fn is_expecting(&self) -> bool {
+        !self.shared.committed.lock().expected.is_empty()
+    }
+
+    /// Gives up the announced snapshot, and deletes the files that were kept only for it, except
+    /// those in `spared`. Nobody may be fetching or installing it.
+    ///
+    /// # Errors
+    /// I/O errors. Call it again to delete the rest.
+    pub fn abandon(&self, spared: BTreeSet<String>) -> Result<(), StorageError> {
+        self.remove_arriving()?;
+        self.announce(spared)
     }
 
     /// Deletes what is left of interrupted transfers.

@@ -194,6 +194,28 @@ fn damaged_or_abandoned_transfers_leave_nothing() {
 }
 
 #[test]
+fn abandoning_a_snapshot_deletes_only_what_was_kept_for_it() {
+    let (disk, files) = simulated();
+    let (replaced, _) = commit(&files, 1, &[]).expect("commits");
+    let (live, _) = commit(&files, 2, &[&replaced]).expect("commits");
+    let (whole, half) = (sent("whole", 1), sent("half", 2));
+    files.expect([replaced, live.clone(), whole.0.clone(), half.0.clone()]).expect("lists");
+    take_in(&files, &whole).expect("arrives");
+    files.arrive(half.0).expect("begins").append(b"ha").expect("appends");
+    files.writer().commit(3, b"manifest 3", [live.name.clone()].into()).expect("commits");
+    assert_eq!(names(&disk).len(), 5);
+
+    files.abandon([whole.0.name.clone()].into()).expect("deletes");
+    assert_eq!(names(&disk), [live.name.as_str(), whole.0.name.as_str(), "snapshot"]);
+    disk.deny_removals(true);
+    assert!(files.abandon([].into()).is_err() && files.is_expecting());
+    disk.deny_removals(false);
+    files.abandon([].into()).expect("deletes");
+    assert_eq!(names(&disk), [live.name.as_str(), "snapshot"]);
+    assert!(!files.is_expecting());
+}
+
+#[test]
 fn files_stay_until_they_are_copied() {
     let (disk, files) = simulated();
     assert!(files.hold().expect("looks").is_none(), "there is no snapshot yet");

@@ -23,6 +23,7 @@ use tallymesh_storage::disk::Disk;
 use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 
 use super::loans::Loans;
 use crate::meta::group::META;
@@ -75,6 +76,8 @@ pub struct PeerFiles {
     peers: Peers,
     local: LocalShards,
     arriving: Arc<Mutex<BTreeMap<ShardId, SnapshotProgress>>>,
+    /// When the last transfer of each shard ended, successfully or not.
+    ended: Arc<Mutex<BTreeMap<ShardId, Instant>>>,
     /// Shards whose local files may be damaged, and have to be verified before they are reused.
     unverified: Arc<Mutex<BTreeSet<ShardId>>>,
 }
@@ -86,17 +89,25 @@ pub struct DirectoryLock {
     _held: Option<Arc<OwnedMutexGuard<()>>>,
     shard: ShardId,
     arriving: Arc<Mutex<BTreeMap<ShardId, SnapshotProgress>>>,
+    ended: Arc<Mutex<BTreeMap<ShardId, Instant>>>,
 }
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
+        self.ended.lock().insert(self.shard, Instant::now());
         self.arriving.lock().remove(&self.shard);
     }
 }
 
 impl PeerFiles {
     pub fn new(peers: Peers, local: LocalShards) -> Self {
-        Self { peers, local, arriving: Arc::default(), unverified: Arc::default() }
+        Self {
+            peers,
+            local,
+            arriving: Arc::default(),
+            ended: Arc::default(),
+            unverified: Arc::default(),
+        }
     }
 
     /// Makes the next snapshot fetch of a shard verify local files and replace damaged ones.
@@ -109,8 +120,15 @@ impl PeerFiles {
         self.arriving.lock().clone()
     }
 
+    /// Whether files of a shard are arriving, or a transfer ended less than `time` ago.
+    pub(super) fn has_fetched_within(&self, shard: ShardId, time: Duration) -> bool {
+        let is_arriving = self.arriving.lock().contains_key(&shard);
+        is_arriving || self.ended.lock().get(&shard).is_some_and(|at| at.elapsed() < time)
+    }
+
     fn lock(&self, shard: ShardId, held: Option<Arc<OwnedMutexGuard<()>>>) -> Arc<DirectoryLock> {
-        Arc::new(DirectoryLock { _held: held, shard, arriving: self.arriving.clone() })
+        let (arriving, ended) = (self.arriving.clone(), self.ended.clone());
+        Arc::new(DirectoryLock { _held: held, shard, arriving, ended })
     }
 
     /// Fetches the files that a damaged replica lacks, or has only damaged.
@@ -136,6 +154,8 @@ impl PeerFiles {
         // The lists come first, because they name most of the other files.
         let theirs = manifest.clone();
         let lists = look(&lock, &files, move |files| {
+            // Only whole files of an earlier attempt are reused.
+            files.remove_arriving()?;
             Ok(files.expect_also(ShardState::lists_of(files, &theirs)?))
         });
         self.fetch_each((from, &address), &lock, &files, lists.await?).await?;

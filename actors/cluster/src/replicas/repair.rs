@@ -91,6 +91,8 @@ pub async fn run_repair(cluster: Cluster, mut context: Context) {
                 rebuild_stopped(&cluster, shard, &mut attempts, &mut sources, &mut context).await;
             }
         }
+        // In this task, so that it never comes between the fetch and the commit of a repair.
+        context.wait(cluster.remove_abandoned_transfers()).await;
     }
 }
 

@@ -8,6 +8,7 @@ use tallymesh_protocol::time::DAY_MS;
 use tallymesh_replica::local::save_now;
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::replicator::Replicator;
+use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::{ShardOptions, ShardState};
 
 use super::cluster::{cluster_of, until};
@@ -59,6 +60,35 @@ fn is_led_by(cluster: &Cluster) -> bool {
     cluster.route(SHARD) == Route::Here
 }
 
+/// Receives one file of a snapshot that is never installed, and returns its path.
+fn receive_file(files: &ShardFiles) -> std::path::PathBuf {
+    let file = FileRef { name: "keys-0123456789abcdef".to_owned(), bytes: 0, crc32: 0 };
+    let path = files.dir().join(&file.name);
+    files.expect([file.clone()]).expect("lists");
+    files.arrive(file).expect("begins").finish().expect("arrives");
+    path
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn received_files_are_deleted_unless_the_replica_may_still_need_them() {
+    let nodes = cluster_with_events().await;
+    let cluster = &nodes[0].1;
+    let member = cluster.local().member(SHARD).expect("a replica");
+    until("all vote", || member.raft.group().voters.len() == 3).await;
+    let installing = member.server.pause_installs().expect("no snapshot is arriving");
+    let path = receive_file(member.raft.snapshots().files());
+    cluster.remove_abandoned_transfers().await;
+    assert!(path.exists(), "it is being installed");
+    drop(installing);
+    until("it is deleted", || !path.exists()).await;
+
+    futures::future::join_all(nodes[1..].iter().map(|(router, _, _)| router.shutdown())).await;
+    receive_file(member.raft.snapshots().files());
+    cluster.remove_abandoned_transfers().await;
+    assert!(path.exists(), "no leader confirms that the replica has caught up");
+    nodes[0].0.shutdown().await;
+}
+
 async fn wrong_replica_is_repaired(leads: bool) {
     let nodes = cluster_with_events().await;
     let wrong = nodes
@@ -88,6 +118,9 @@ async fn wrong_replica_is_repaired(leads: bool) {
         "it is who it was: {group:?}"
     );
     assert_eq!(counts(&nodes[wrong].0).await, BTreeMap::from([(0, 150)]));
+    let path = receive_file(nodes[wrong].1.replica(SHARD).expect("a replica").snapshots().files());
+    nodes[wrong].1.remove_abandoned_transfers().await;
+    assert!(path.exists(), "its last transfer was a moment ago");
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }
 

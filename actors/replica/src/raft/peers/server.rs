@@ -103,6 +103,12 @@ impl ReplicaServer {
         Self { voter, installing: Arc::default() }
     }
 
+    /// Keeps snapshots from being received until the guard is dropped. `None` if one is being
+    /// fetched or installed.
+    pub fn pause_installs(&self) -> Option<tokio::sync::OwnedMutexGuard<()>> {
+        self.installing.clone().try_lock_owned().ok()
+    }
+
     /// Returns the part of the replica that handles elections.
     pub fn voter(&self) -> &Voter {
         &self.voter
