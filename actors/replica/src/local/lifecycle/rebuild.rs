@@ -31,7 +31,7 @@ pub struct Rebuild {
     pub files: ShardFiles,
     /// The lock of their directory.
     pub directory: Arc<OwnedMutexGuard<()>>,
-    /// The names that were in it before, sorted.
+    /// The names that were in it before.
     own_files: Vec<String>,
 }
 
@@ -41,10 +41,7 @@ impl Rebuild {
         if self.files.read_manifest()?.as_ref() == Some(&self.manifest) {
             return Ok(());
         }
-        self.files.remove_arriving()?;
-        let mut kept = ShardState::files_of(&self.files, &self.manifest)?;
-        kept.retain(|file| self.own_files.binary_search(&file.name).is_ok());
-        self.files.expect(kept).map(drop)
+        self.files.abandon(self.own_files.iter().cloned().collect())
     }
 }
 
@@ -90,6 +87,8 @@ impl LocalShards {
         let (shard, _changing) = (rebuild.shard, self.lock_replicas().await);
         // A recovery may have opened the replica, or written to its log.
         if !matches!(self.slot(shard), Some(Slot::Stopped(_))) {
+            // The replica does not know of the files that have arrived since it opened.
+            self.options().blocking.run(move || drop(rebuild.clean_up())).await?;
             return Err("the replica has opened after all".to_owned());
         }
         let prepared = self.prepare_log(&rebuild).await;
@@ -133,4 +132,30 @@ pub(super) async fn enter_term(log: &Wal, group: ShardId, term: u64) -> Result<(
     let vote =
         encode_vote(&Vote { leader_id: LeaderId { term, voted_for: None }, committed: false })?;
     synced(|done| log.vote(group.0, vote, done)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_storage::disk::{Disk, SimDisk};
+    use tallymesh_storage::files::ImmutableFiles;
+
+    use super::*;
+
+    #[test]
+    fn failed_rebuild_leaves_only_its_own_files_even_if_the_snapshot_is_unreadable() {
+        let disk = SimDisk::new();
+        let mut files = ShardFiles::open(Arc::new(disk.clone()), "/0").expect("opens");
+        let [own, fetched] = ["keys", "open"].map(|kind| files.write(kind, b"x").expect("writes"));
+        files.expect_also(vec![own.clone(), fetched]);
+        let lock = Arc::new(tokio::sync::Mutex::new(()));
+        let rebuild = Rebuild {
+            shard: ShardId(0),
+            manifest: Bytes::new(),
+            files,
+            directory: Arc::new(lock.try_lock_owned().expect("is free")),
+            own_files: vec![own.name],
+        };
+        rebuild.clean_up().expect("deletes");
+        assert_eq!(disk.list(rebuild.files.dir()).expect("lists"), rebuild.own_files);
+    }
 }
