@@ -151,7 +151,7 @@ impl Cluster {
         &self.inner.peers
     }
 
-    /// Number of gossip datagrams that were dropped because they were not sealed with the cookie.
+    /// Number of gossip datagrams dropped because their authentication or decoding failed.
     pub fn gossip_dropped(&self) -> u64 {
         self.inner.gossip.dropped().count()
     }

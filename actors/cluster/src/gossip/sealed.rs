@@ -124,6 +124,12 @@ pub struct SealedTransport {
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        Ok(Box::new(self.bind(listen).await?))
+    }
+}
+
+impl SealedTransport {
+    async fn bind(&self, listen: SocketAddr) -> anyhow::Result<SealedSocket> {
         let socket =
             UdpSocket::bind(listen).await.with_context(|| format!("binding {listen}/UDP"))?;
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -131,7 +137,7 @@ impl Transport for SealedTransport {
         // The relay socket is connected, so that it receives only what the encoder sends.
         relay.connect(encoder.local_addr()?).await?;
         let relay_at = relay.local_addr()?;
-        Ok(Box::new(SealedSocket {
+        Ok(SealedSocket {
             socket,
             encoder,
             relay,
@@ -144,7 +150,8 @@ impl Transport for SealedTransport {
             pending: None,
             invalid_log: LogThrottle::default(),
             too_large_log: LogThrottle::default(),
-        }))
+            undecoded_log: LogThrottle::default(),
+        })
     }
 }
 
@@ -163,6 +170,7 @@ struct SealedSocket {
     pending: Option<(SocketAddr, usize)>,
     invalid_log: LogThrottle,
     too_large_log: LogThrottle,
+    undecoded_log: LogThrottle,
 }
 
 /// Whether the error was caused by an earlier datagram or a temporary lack of resources.
@@ -192,7 +200,7 @@ impl SealedSocket {
         Ok(is_known.then_some(bytes))
     }
 
-    fn note_dropped(&mut self, from: SocketAddr, bytes: usize) {
+    fn note_invalid(&mut self, from: SocketAddr, bytes: usize) {
         self.dropped.0.fetch_add(1, Ordering::Relaxed);
         if let Some(count) = self.invalid_log.note(self.clock.monotonic()) {
             tracing::warn!(
@@ -201,6 +209,20 @@ impl SealedSocket {
                 count,
                 "dropped gossip that was not sealed with this cluster's cookie: it comes from a \
                  stranger, or from a node with another cookie or build"
+            );
+        }
+    }
+
+    /// The encoder does not answer if it cannot read a payload, which looks the same as a delay.
+    fn note_undecoded(&mut self, from: SocketAddr, bytes: usize) {
+        self.dropped.0.fetch_add(1, Ordering::Relaxed);
+        if let Some(count) = self.undecoded_log.note(self.clock.monotonic()) {
+            tracing::warn!(
+                %from,
+                bytes,
+                count,
+                "dropped authentic gossip that was not decoded in time: this machine is \
+                 overloaded, or the sender runs an incompatible build"
             );
         }
     }
@@ -214,7 +236,8 @@ impl SealedSocket {
         };
         match self.received.get(..bytes).and_then(|datagram| self.seal.open(datagram)) {
             Some(said) if self.relay.send(said).await.is_ok() => self.pending = Some((from, bytes)),
-            _ => self.note_dropped(from, bytes),
+            Some(_) => self.note_undecoded(from, bytes),
+            None => self.note_invalid(from, bytes),
         }
         Ok(())
     }
@@ -266,13 +289,16 @@ impl Socket for SealedSocket {
             match tokio::time::timeout(RELAY_TIMEOUT, self.encoder.recv()).await {
                 // Ignores datagrams that other processes on this host send to the encoder's port.
                 Ok(read) if read.as_ref().is_ok_and(|read| read.from_addr != self.relay_at) => {}
+                // One that was given up has come after all. Taking it for the pending one would
+                // attribute every later message to the sender of the next.
+                Ok(Ok(read)) if HEAD_BYTES + read.num_bytes_received != num_bytes_received => {}
                 Ok(read) => {
                     self.pending = None;
                     return Ok(RecvOutcome { from_addr, num_bytes_received, ..read? });
                 }
                 Err(_) => {
                     self.pending = None;
-                    self.note_dropped(from_addr, num_bytes_received);
+                    self.note_undecoded(from_addr, num_bytes_received);
                 }
             }
         }

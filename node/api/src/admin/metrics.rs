@@ -125,7 +125,7 @@ fn expose_node(app: &App, out: &mut Exposition) {
         out.single(
             "tallymesh_gossip_dropped_total",
             Counter,
-            "Gossip datagrams dropped because their authentication failed.",
+            "Gossip datagrams dropped because their authentication or decoding failed.",
             dropped,
         );
         let removed = cluster.local().removed();

@@ -122,3 +122,20 @@ async fn hostile_datagrams_are_dropped_and_counted_and_the_next_valid_one_arrive
     );
     assert_eq!(dropped.count(), hostile.len() as u64 + 1);
 }
+
+#[tokio::test]
+async fn late_datagram_is_not_blamed_on_the_cookie_or_taken_for_another() {
+    let (seal, clock) = (seal_of("ours"), Arc::new(SystemClock::new()));
+    let transport = SealedTransport { seal, dropped: Dropped::default(), clock };
+    let mut receiver = transport.bind("127.0.0.1:0".parse().expect("address")).await.expect("open");
+    // The encoder has an earlier datagram, and the pending one never reaches it.
+    receiver.relay.send(&bad_cluster()).await.expect("sent");
+    receiver.pending = Some(("127.0.0.1:1".parse().expect("address"), 1_000));
+    let friend = UdpSocket::bind("127.0.0.1:0").await.expect("port");
+    let to = receiver.local_addr().expect("address");
+    friend.send_to(&sealed(&transport.seal, &bad_cluster()), to).await.expect("sent");
+
+    let came = tokio::time::timeout(TEST_TIMEOUT, receiver.recv()).await.expect("in time");
+    assert_eq!(came.expect("received").from_addr, friend.local_addr().expect("address"));
+    assert!(receiver.undecoded_log.logged_at.is_some() && receiver.invalid_log.logged_at.is_none());
+}
