@@ -139,12 +139,7 @@ impl Cluster {
     /// longest log. One that is cut off from the history store comes last, unless the others lag.
     pub fn target(&self, shard: ShardId) -> Option<u64> {
         let (group, cut_off) = (self.replica(shard)?.group(), self.cut_off_from_store());
-        let voters = group.voters.difference(&cut_off).copied().collect();
-        let is_near = |member: &u64| {
-            group.matched.get(member).is_some_and(|at| at + TARGET_LAG_MAX >= group.last_log_index)
-        };
-        let with_store = self.target_in(&Group { voters, ..group.clone() }).filter(is_near);
-        with_store.or_else(|| self.target_in(&group))
+        prefer_store_access(&group, &cut_off, |group| self.target_in(group))
     }
 
     /// Returns the best successor as leader of the metadata group. Active members are preferred,
@@ -272,5 +267,42 @@ impl Cluster {
                  election"
             );
         }
+    }
+}
+
+/// Picks the `best` of the voters that are not `cut_off`, or of all voters if that one lags.
+fn prefer_store_access(
+    group: &Group,
+    cut_off: &BTreeSet<u64>,
+    best: impl Fn(&Group) -> Option<u64>,
+) -> Option<u64> {
+    let voters = group.voters.difference(cut_off).copied().collect();
+    let is_near = |member: &u64| {
+        group.matched.get(member).is_some_and(|at| at + TARGET_LAG_MAX >= group.last_log_index)
+    };
+    let with_store = best(&Group { voters, ..group.clone() }).filter(is_near);
+    with_store.or_else(|| best(group))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successor_reaches_the_store_unless_all_that_do_lag() {
+        let successor = |cut_off: &[u64], lag: u64| {
+            let group = Group {
+                last_log_index: 1_000,
+                voters: [2, 3].into(),
+                matched: [(2, 1_000 - lag), (3, 1_000)].into(),
+                ..Group::default()
+            };
+            let cut_off = cut_off.iter().copied().collect();
+            prefer_store_access(&group, &cut_off, |group| group.voters.last().copied())
+        };
+        assert_eq!(successor(&[], 1), Some(3));
+        assert_eq!(successor(&[3], TARGET_LAG_MAX), Some(2));
+        assert_eq!(successor(&[3], TARGET_LAG_MAX + 1), Some(3));
+        assert_eq!(successor(&[2, 3], 1), Some(3), "somebody has to lead");
     }
 }
