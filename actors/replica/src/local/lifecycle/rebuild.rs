@@ -87,8 +87,7 @@ impl LocalShards {
         let (shard, _changing) = (rebuild.shard, self.lock_replicas().await);
         // A recovery may have opened the replica, or written to its log.
         if !matches!(self.slot(shard), Some(Slot::Stopped(_))) {
-            // The replica does not know of the files that have arrived since it opened.
-            self.options().blocking.run(move || drop(rebuild.clean_up())).await?;
+            // Nothing is cleaned up: a file that has just arrived may be the one that it lacked.
             return Err("the replica has opened after all".to_owned());
         }
         let prepared = self.prepare_log(&rebuild).await;
