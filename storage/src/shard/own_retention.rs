@@ -54,7 +54,30 @@ impl ShardState {
             let what = Move::Expire { grain, before_ms, metrics: metrics.collect() };
             return Some(HistoryEntry { number: self.windows.moves(), what });
         }
-        None
+        let what = self.expiring_late_days(kept)?;
+        Some(HistoryEntry { number: self.windows.moves(), what })
+    }
+
+    /// Repeats the deletion of days that were rolled up only after it, as after an import or a long
+    /// downtime. The next regular one may be a month away, whereas finer windows have one daily.
+    fn expiring_late_days(&self, kept: &dyn Fn(&str, &str) -> Times) -> Option<Move> {
+        let (grain, all, metric_of) = (Grain::Day, self.keys.metrics(), self.keys.metric_of());
+        let border_ms = |metric: &MetricKeys| {
+            // The retention may have been raised since.
+            let kept_ms = kept(&metric.tenant, &metric.metric).of_grain(grain)?;
+            let gone_ms = self.own_gone().before_ms(&named(metric), grain)?;
+            Some(gone_ms.min(self.log_time_ms.saturating_sub_unsigned(kept_ms)))
+        };
+        let borders_ms: Vec<Option<i64>> = all.iter().map(border_ms).collect();
+        let latest_ms = *borders_ms.iter().flatten().max()?;
+        self.windows.late_days(latest_ms).find_map(|(before_ms, keys)| {
+            let due: BTreeSet<usize> = keys
+                .filter_map(|key| Some(*metric_of.get(key as usize)? as usize))
+                .filter(|at| borders_ms.get(*at).copied().flatten() >= Some(before_ms))
+                .collect();
+            let metrics = due.iter().take(METRICS_AT_ONCE).map(|at| named(&all[*at])).collect();
+            (!due.is_empty()).then_some(Move::Expire { grain, before_ms, metrics })
+        })
     }
 
     /// The entry that tells the shard the current retention of raw events by name, if it does not

@@ -254,3 +254,34 @@ fn other_events_leave_the_disk_in_time_although_some_are_kept_longer() {
     state.apply(4, &encode_tick(BASE_MS + 2 * DAY_MS + 1)).expect("applies");
     assert!(state.leaving_raw(u64::MAX).is_some());
 }
+
+#[test]
+fn days_that_are_rolled_up_after_their_deletion_are_deleted_too() {
+    let now_ms = BASE_MS + 85 * DAY_MS;
+    let expire = |state: &mut ShardState, days: u64| {
+        let kept = |_: &str, metric: &str| {
+            let day = if metric == "event1" { days * DAY_MS as u64 } else { FOREVER };
+            Times { minute: FOREVER, hour: FOREVER, day, raw: FOREVER }
+        };
+        if let Some(entry) = state.expiring(&kept) {
+            push(state, &encode_history(now_ms, &entry, &[""; 0]));
+        }
+        assert_eq!(state.expiring(&kept), None);
+        [0, 1].map(|name| first_day(state, name, Grain::Day).0)
+    };
+    // Before a long downtime, and in an import.
+    for arrived_ms in [BASE_MS, now_ms] {
+        let mut state = ShardState::new(OPTIONS);
+        let settings = ShardSettings { definitions_version: 1, ..initial_settings() };
+        push(&mut state, &encode_configure(BASE_MS, &settings));
+        let events = [event(1), Event { name: 1, ..event(2) }];
+        push(&mut state, &encode_batches(arrived_ms, &[encode(&events, 1)]));
+        push(&mut state, &encode_tick(now_ms));
+        assert_eq!(expire(&mut state, 30), [1, 1], "they are not rolled up yet");
+        for hour in 1..4 {
+            push(&mut state, &encode_tick(now_ms + hour * HOUR_MS));
+        }
+        assert_eq!(expire(&mut state, 90), [1, 1], "a raised retention keeps them");
+        assert_eq!(expire(&mut state, 30), [1, 0]);
+    }
+}

@@ -17,6 +17,8 @@ use crate::windows::{
 
 /// Minute and hour windows are deleted a day at a time, so that few log entries are needed.
 const AT_ONCE_MS: i64 = DAY_MS;
+/// Longest time for which an expired partition is kept for running queries.
+const DELAY_MS_MAX: i64 = DAY_MS;
 /// Marker in the name of a history file that was rewritten without some metrics. It comes before
 /// the suffix.
 const MARK: &str = "-without";
@@ -136,7 +138,9 @@ impl WindowStore {
         let span_ms = partition_span_ms(grain);
         let before_ms = partition_start_ms(
             grain,
-            self.log_time_ms.saturating_sub_unsigned(kept_ms).saturating_sub(span_ms.min(DAY_MS)),
+            self.log_time_ms
+                .saturating_sub_unsigned(kept_ms)
+                .saturating_sub(span_ms.min(DELAY_MS_MAX)),
         );
         let gone_ms = self.history.own_gone.before_ms(of, grain);
         gone_ms
@@ -159,6 +163,21 @@ impl WindowStore {
             }
         }
         before_ms
+    }
+
+    /// The partitions of days that end by `before_ms` and may have been written to after
+    /// [`Self::expires_before_ms`] had passed them: the end of each, and the keys of its windows.
+    pub fn late_days(
+        &self,
+        before_ms: i64,
+    ) -> impl Iterator<Item = (i64, impl Iterator<Item = u32>)> {
+        self.levels[Grain::Day as usize].iter().filter_map(move |(start_ms, partition)| {
+            let end_ms = start_ms + partition_span_ms(Grain::Day);
+            let is_late = end_ms <= before_ms && partition.last_write_ms >= end_ms + DELAY_MS_MAX;
+            let keys =
+                partition.blocks.iter().flat_map(|stored| stored.block.columns().keys.iter());
+            is_late.then_some((end_ms, keys.map(|key| key.to_native())))
+        })
     }
 
     /// Deletes windows of some metrics. `is_gone` returns whether a key belongs to one of them.
