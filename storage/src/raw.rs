@@ -398,6 +398,10 @@ impl RawStore {
         self.since_ms.max(dated_ms).max(self.ahead.missed_until_ms)
     }
 
+    pub(crate) fn began_ms(&self) -> Option<i64> {
+        self.began_ms
+    }
+
     pub fn stats(&self) -> RawStats {
         RawStats {
             events: self.next,

@@ -296,6 +296,11 @@ impl ShardState {
         self.raw.whole_since_ms(asked).max(self.unstored_before_ms())
     }
 
+    /// Arrival of the first raw event that was ever stored, UTC milliseconds.
+    pub fn first_arrival_ms(&self) -> Option<i64> {
+        self.raw.began_ms()
+    }
+
     /// The present, if this shard stores no raw events.
     fn unstored_before_ms(&self) -> Option<i64> {
         (!self.settings.keeps_raw()).then(|| self.log_time_ms.saturating_add(1))

@@ -2,6 +2,7 @@
 //!
 //! A cutoff alone does not show that, because there may never have been anything before it. So if a
 //! period begins before a cutoff, day windows, which are kept longest, tell whether there was.
+//! Where those may have expired as well, the cutoff of raw events decides, as in other queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,6 +15,7 @@ use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::retention::retention_of;
 use tallymesh_protocol::sql::{Expired, Period};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::held::TableOf;
 use tokio::time::Instant;
 
@@ -102,15 +104,39 @@ impl Sql {
         names.iter().filter_map(cutoff).collect()
     }
 
+    fn shard_holders(&self) -> BTreeSet<u64> {
+        (0..self.router.shards()).filter_map(|shard| self.router.who_has(ShardId(shard))).collect()
+    }
+
+    /// When the first raw event was stored, according to the nodes that answer.
+    async fn first_arrival_ms(&self, until: Instant) -> Option<i64> {
+        let request = PeerRequest::FirstArrival;
+        let asked: Vec<_> = self
+            .shard_holders()
+            .into_iter()
+            .map(|member| self.ask_peer_for::<Option<i64>>(member, &request, until))
+            .collect();
+        let answers = join_all(asked).await;
+        answers.into_iter().flatten().flatten().chain(self.local_first_arrival_ms()).min()
+    }
+
+    /// When the first raw event was stored in any replica on this node.
+    pub(super) fn local_first_arrival_ms(&self) -> Option<i64> {
+        let local = self.router.local();
+        (0..self.router.shards())
+            .filter_map(|shard| {
+                local.glance(ShardId(shard), ShardState::first_arrival_ms).flatten()
+            })
+            .min()
+    }
+
     /// Only shards know since when they have all raw events. Nodes that do not answer, such as
     /// those of an older version, are left out.
     async fn event_cutoffs(&self, lease: &Lease, names: &[String], until: Instant) -> Cutoffs {
-        let members: BTreeSet<u64> = (0..self.router.shards())
-            .filter_map(|shard| self.router.who_has(ShardId(shard)))
-            .collect();
         let request =
             PeerRequest::EventCutoffs { tenant: lease.tenant.to_string(), names: names.to_vec() };
-        let asked: Vec<_> = members
+        let asked: Vec<_> = self
+            .shard_holders()
             .into_iter()
             .map(|member| self.ask_peer_for::<Cutoffs>(member, &request, until))
             .collect();
@@ -153,6 +179,14 @@ struct Group<'a> {
 impl Group<'_> {
     /// `days_ms` is the cutoff of day windows, if the period begins before that, too.
     async fn lacks_rows(&self, cutoff_ms: i64, days_ms: Option<i64>) -> Result<bool, Problem> {
+        // Day windows prove nothing, unless they are known to reach back to the first event.
+        if self.of == TableOf::Events
+            && days_ms.is_some()
+            && self.has_names()
+            && self.sql.first_arrival_ms(self.until).await < days_ms
+        {
+            return Ok(true);
+        }
         let from_ms = Grain::Day.floor(self.period.times.start.max(0));
         if let Some(oldest) = days_ms.and_then(|days_ms| telltale_days(from_ms, days_ms))
             && self.events(Grain::Day, oldest.from_ms..oldest.to_ms).await? > 0
@@ -180,14 +214,20 @@ impl Group<'_> {
 
     /// The number of events with these names in windows of a grain.
     async fn events(&self, grain: Grain, times: Range<i64>) -> Result<u64, Problem> {
-        let (names, negated) = self.names();
-        if names.is_empty() && !negated {
+        if !self.has_names() {
             return Ok(0);
         }
+        let (names, negated) = self.names();
         let filter = (!names.is_empty()).then_some((names, negated));
         self.sql
             .events_in_windows(&self.lease.tenant, self.of, filter, grain, times, self.until)
             .await
+    }
+
+    /// Whether the statement reads any name of this group.
+    fn has_names(&self) -> bool {
+        let (names, negated) = self.names();
+        negated || !names.is_empty()
     }
 
     /// Some names, and whether the group consists of all others instead.

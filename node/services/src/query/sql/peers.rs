@@ -27,6 +27,8 @@ pub enum PeerRequest {
     KeptTimes { tenant: String, shard: u16 },
     /// The response is the result of [`Sql::local_event_cutoffs`], in JSON.
     EventCutoffs { tenant: String, names: Vec<String> },
+    /// The response is the result of [`Sql::local_first_arrival_ms`], in JSON.
+    FirstArrival,
     /// Starts a fragment over the files that were made available to the sender under the numbers in
     /// `loans`. The response is the number of the fragment, in JSON.
     StartFragment { tenant: String, loans: Vec<u64>, asked: Box<SqlStatement> },
@@ -71,6 +73,7 @@ impl Sql {
             Ok(PeerRequest::EventCutoffs { tenant, names }) => {
                 Ok(json(self.local_event_cutoffs(&tenant, &names)))
             }
+            Ok(PeerRequest::FirstArrival) => Ok(json(self.local_first_arrival_ms())),
             Ok(PeerRequest::StartFragment { tenant, loans, asked }) => {
                 self.start_fragment(&Tenant::new(&tenant), &loans, *asked).await.map(json)
             }

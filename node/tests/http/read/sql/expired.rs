@@ -1,11 +1,12 @@
 //! SQL tells its clients when they ask for a period of which rows have expired.
 
 use serde_json::json;
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::Period;
 use tallymesh_protocol::time::DAY_MS;
 
-use super::{ask, node};
-use crate::http::harness::{TestNode, in_time, pause};
+use super::{ask, node, program, rows};
+use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
 
 const WEEK: &str = "time > now() - interval '7 days'";
 
@@ -75,4 +76,29 @@ async fn expired_rollups_concern_only_statements_that_read_their_metric() {
     }
     assert!(!has_expired(&node, "rollups_1m", "metric = 'debug'").await);
     assert!(!has_expired(&node, "rollups_1h", WEEK).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_period_stays_incomplete_once_its_days_have_expired_too() {
+    let Some(program) = program() else { return };
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |config| {
+        (config.cluster.shards, config.sql.program) = (1, program.display().to_string());
+        (config.windows.lateness, config.windows.tick) = (Period::ZERO, Period::ms(50));
+    })
+    .await;
+    node.set(json!({"retention.minute": "30d", "retention.hour": "30d", "retention.day": "30d"}))
+        .await;
+    assert_eq!(node.post_json("/v1/events", &json!([{"event": "buy"}])).await.counts().1, 1);
+    node.stop().await;
+    clock.advance(100 * DAY_MS);
+    node.restart_with(|_| {}).await;
+    in_time("expired days", async {
+        while rows(&node, "select count(*) from rollups_1d").await != json!([[0]]) {
+            pause().await;
+        }
+    })
+    .await;
+    assert!(has_expired(&node, "events", "time > '2000-01-01'").await);
 }
