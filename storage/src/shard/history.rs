@@ -316,6 +316,11 @@ impl ShardState {
         self.windows.history_files().iter().chain(self.windows.raw_files())
     }
 
+    /// The tenants that have ever had events here. Metrics stay known when their keys are removed.
+    pub fn known_tenants(&self) -> BTreeSet<&str> {
+        self.keys.metrics().iter().map(|metric| metric.tenant.as_str()).collect()
+    }
+
     /// The current history files of windows.
     pub fn history_files(&self) -> &[Arc<KeptFile>] {
         self.windows.history_files()

@@ -162,9 +162,14 @@ impl Node {
     }
 
     async fn send_at(&self, numbers: Range<u32>, time_ms: i64) {
-        let (tenant, router) = (Tenant::default(), &self.router);
+        self.send_as(Tenant::default(), numbers, time_ms).await;
+    }
+
+    /// The cluster need not know the tenant.
+    async fn send_as(&self, tenant: Tenant, numbers: Range<u32>, time_ms: i64) {
+        let (known, router) = (Tenant::default(), &self.router);
         let (definitions, keys) =
-            (router.definitions_of(&tenant), router.agreed().identities(&tenant));
+            (router.definitions_of(&known), router.agreed().identities(&known));
         let times = AcceptedTimes {
             now_ms: self.now_ms(),
             future_tolerance_ms: DAY_MS,

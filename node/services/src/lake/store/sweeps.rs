@@ -10,10 +10,12 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS, Undeleted};
 use tallymesh_protocol::hash::{ShardId, text_hash};
+use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
 
 use super::client::Store;
+use crate::config::tables::{TABLES, TableName};
 use crate::lake::disk_budget::has_evicted;
 use crate::lake::{History, all_tables, led, look};
 
@@ -94,15 +96,24 @@ impl Sweeps {
 
 /// The files that a shard refers to. Only hashes of their names are kept, since a listing needs
 /// those of all shards at once. A collision spares an orphan, and never costs a file.
-struct Named(HashSet<u64>);
+struct Named {
+    hashes: HashSet<u64>,
+    /// Those of the shard's tenants, which the cluster's metadata may lack after a recovery.
+    folders: TableFolders,
+}
 
 impl Named {
     fn of(state: &ShardState) -> Self {
-        Self(state.kept_files().map(|kept| text_hash(kept.file.name.as_bytes())).collect())
+        let hashes = state.kept_files().map(|kept| text_hash(kept.file.name.as_bytes())).collect();
+        Self { hashes, folders: TableFolders::of_shard(state) }
     }
 
     fn has(&self, name: &str) -> bool {
-        self.0.contains(&text_hash(name.as_bytes()))
+        self.hashes.contains(&text_hash(name.as_bytes()))
+    }
+
+    fn is_orphan(&self, name: &str, of_cluster: &TableFolders) -> bool {
+        (of_cluster.has(name) || self.folders.has(name)) && !self.has(name)
     }
 }
 
@@ -112,6 +123,13 @@ struct TableFolders(HashSet<String>);
 impl TableFolders {
     fn of(router: &ShardRouter) -> Self {
         Self(all_tables(router).map(|table| table.folder()).collect())
+    }
+
+    fn of_shard(state: &ShardState) -> Self {
+        let folders = |tenant: &str| {
+            TABLES.map(|(_, of)| TableName { tenant: Tenant::new(tenant), of }.folder())
+        };
+        Self(state.known_tenants().into_iter().flat_map(folders).collect())
     }
 
     fn has(&self, name: &str) -> bool {
@@ -165,7 +183,7 @@ impl History {
         if !due.is_empty() {
             let Some(named) = look(router, shard, Named::of).await else { return Ok(0) };
             let folders = TableFolders::of(router);
-            due.retain(|name| folders.has(name) && !named.has(name));
+            due.retain(|name| named.is_orphan(name, &folders));
             self.sweeps.undeleted.lock().order(shard, &mut due);
             due.truncate(SWEPT_FILES_MAX);
         }
@@ -292,9 +310,9 @@ impl History {
         if seen.is_empty() {
             return Ok(());
         }
-        let folders = TableFolders::of(router);
+        let mut folders = TableFolders::of(router);
         let is_orphan = |shard: ShardId, name: &str, _| {
-            folders.has(name) && seen.get(&shard).is_some_and(|(named, _)| !named.has(name))
+            seen.get(&shard).is_some_and(|(named, _)| named.is_orphan(name, &folders))
         };
         let found = store.list_where(&is_orphan, ORPHANS_MAX).await;
         let failure = found.as_ref().err().map(|why| (Instant::now(), why.clone()));
@@ -307,6 +325,9 @@ impl History {
                 self.record_orphans(store, router, shard, found, is_current, now_ms).await;
             // One list that cannot be read or written must not keep the others.
             outcome = outcome.and(recorded);
+        }
+        for (named, _) in seen.into_values() {
+            folders.0.extend(named.folders.0);
         }
         // After a loss, even an unfinished upload may be the last copy.
         let has_loss = router.agreed().losses().keys().next().is_some();

@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use tallymesh_lake::orphans::{GRACE_MS, Orphans};
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::tenant::Tenant;
 
 use super::Node;
 use crate::backup::place::Place;
@@ -104,4 +105,23 @@ async fn orphans_that_cannot_be_deleted_stay_due_and_hold_up_nothing() {
     assert_eq!(due(2 * GRACE_MS), names[17..]);
     assert!(!warns());
     router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orphans_of_a_tenant_that_only_the_shard_knows_are_deleted() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.store_events(0..1).await;
+    node.send_as(Tenant::new("shop"), 0..1, node.now_ms()).await;
+    let folder = store.path().join(node.router.cluster_id());
+    let files = ["shop", "shop.bak", "shop-copy"]
+        .map(|tenant| folder.join(tenant).join("events/data/0-1.parquet"));
+    for path in &files {
+        plant_old(path);
+    }
+    for now_ms in [0, GRACE_MS] {
+        node.history.sweep(&node.router, SHARD, now_ms).await.expect("sweeps");
+    }
+    assert_eq!(files.map(|path| path.exists()), [false, true, true]);
+    node.router.shutdown().await;
 }
