@@ -213,22 +213,17 @@ impl TableStorage {
             return Ok(());
         }
         on_disk(move || {
-            for tenant in all.read_dir()? {
-                let tenant = tenant?;
-                if !tenant.file_type()?.is_dir() {
-                    continue;
-                }
-                for table in tenant.path().read_dir()? {
-                    let table = table?;
+            for_each_folder(&all, |tenant| {
+                for_each_folder(&tenant.path(), |table| {
                     let name =
                         format!("{}.{}", tenant.file_name().display(), table.file_name().display());
                     if name.parse::<TableName>().is_ok() {
                         std::fs::remove_dir_all(table.path())?;
                         tracing::info!(table = name, "deleted the local copy of an open table");
                     }
-                }
-            }
-            Ok(())
+                    Ok(())
+                })
+            })
         })
         .await
     }
@@ -242,6 +237,21 @@ impl TableStorage {
         let path = folder(&self.data_dir).join(name);
         on_disk(move || unless_missing(std::fs::remove_file(path)).map(drop)).await
     }
+}
+
+/// Visits all folders in `parent`, even if that fails for some. Returns the first error.
+fn for_each_folder(
+    parent: &Path,
+    mut visit: impl FnMut(&std::fs::DirEntry) -> std::io::Result<()>,
+) -> std::io::Result<()> {
+    let mut outcome = Ok(());
+    for entry in parent.read_dir()? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            outcome = outcome.and(visit(&entry));
+        }
+    }
+    outcome
 }
 
 /// Positions of the names that do not exist in a folder.
@@ -267,6 +277,19 @@ async fn on_disk<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_folder_that_fails_does_not_hide_the_others() {
+        let (dir, mut visits) = (tempfile::tempdir().unwrap(), 0);
+        for name in ["a", "b"] {
+            std::fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        let outcome = for_each_folder(dir.path(), |_| {
+            visits += 1;
+            Err(std::io::Error::other("denied"))
+        });
+        assert_eq!((outcome.is_err(), visits), (true, 2));
+    }
 
     #[test]
     fn only_files_that_are_not_there_are_missing() {

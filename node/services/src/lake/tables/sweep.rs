@@ -25,7 +25,7 @@ const DELETING_TIME_MAX: Duration = Duration::from_secs(10);
 const DELETIONS_AT_ONCE: usize = 8;
 /// A sweep stops listing, or deleting, once this many of these requests have failed.
 const FAILED_REQUESTS_MAX: usize = 16;
-/// After this long, one failed listing is enough for that, because each may take as long again.
+/// After this long, one failed request is enough for that, because each may take as long again.
 const FAILING_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of tables that one sweep begins to search for files although they are not open.
 const SEARCHED_TABLES_MAX: usize = 32;
@@ -242,17 +242,25 @@ impl Tables {
         listed: &BTreeSet<String>,
     ) -> Result<(), String> {
         let names: Vec<_> = work.tables.keys().cloned().collect();
+        let (until, mut outcome) = (Instant::now() + FAILING_TIME_MAX, Ok(()));
         for name in names {
             let mut files = work.metadata_of(&name);
             for (_, copies) in work.copies.iter().filter(|((of, _), _)| *of == name) {
                 files.extend(copies.files().map(|file| file.name.as_str()));
             }
-            if let Some(file) = self.place.first_missing(&files, listed).await? {
-                tracing::warn!(table = %name, file, "an open table has lost a file; rewriting it");
-                self.rebuild(work, &name);
+            match self.place.first_missing(&files, listed).await {
+                Ok(None) => {}
+                Ok(Some(file)) => {
+                    tracing::warn!(
+                        table = %name, file, "an open table has lost a file; rewriting it"
+                    );
+                    self.rebuild(work, &name);
+                }
+                Err(why) if Instant::now() >= until => return Err(why),
+                Err(why) => outcome = Err(why),
             }
         }
-        Ok(())
+        outcome
     }
 }
 
