@@ -3,6 +3,7 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
 use serde_json::{Value, json};
 
@@ -51,15 +52,23 @@ impl<'a, 'm> Checker<'a, 'm> {
         Self { ask, expected, now: rfc3339(now), steps, wrong: Vec::new() }
     }
 
-    /// Compares the rows of all pages and the receipt of the first.
-    pub fn check(mut self, rows: &[Value], receipt: &Value) -> Vec<String> {
+    /// Compares the rows of all pages and the receipt of the first. `pages` has the positions of
+    /// the rows of each page, and the errors that it states.
+    pub fn check(
+        mut self,
+        rows: &[Value],
+        receipt: &Value,
+        pages: &[(Range<usize>, Value)],
+    ) -> Vec<String> {
         self.receipt(receipt);
         let mut left = self.places();
-        for row in rows {
-            let Some(place) = self.place(row) else { continue };
-            match left.remove(&place) {
-                None => self.wrong(format!("should not be there, or is there twice: {row}")),
-                Some(()) => self.row(&place, row, &receipt["error"]),
+        for (page, errors) in pages {
+            for row in &rows[page.clone()] {
+                let Some(place) = self.place(row) else { continue };
+                match left.remove(&place) {
+                    None => self.wrong(format!("should not be there, or is there twice: {row}")),
+                    Some(()) => self.row(&place, row, errors),
+                }
             }
         }
         for place in left.into_keys() {
@@ -434,7 +443,7 @@ fn local(time: &str, zone: &Zone) -> String {
     if zone.name == "UTC" {
         return time.to_owned();
     }
-    let number = |range: std::ops::Range<usize>| time[range].parse::<i64>().expect("digits");
+    let number = |range: Range<usize>| time[range].parse::<i64>().expect("digits");
     let at = days(number(0..4), number(5..7), number(8..10)) * DAY
         + number(11..13) * HOUR
         + number(14..16) * MINUTE

@@ -322,3 +322,57 @@ async fn the_stated_error_grows_where_percentiles_cancel_out() {
         assert_eq!((worst * 100.0).round(), percent, "{asked}: {errors:?}");
     }
 }
+
+/// Sends one user's values of `a`, for consecutive minutes. Returns the query for these steps.
+async fn send_steps(node: &TestNode, steps: &[&[f64]]) -> String {
+    let from = NOW - steps.len() as i64 * MINUTE;
+    for (minute, values) in (0_i64..).zip(steps) {
+        let at = from + minute * MINUTE;
+        let event = |value| json!({"event": "a", "user_id": "u", "timestamp": at, "value": value});
+        send(node, &values.iter().map(event).collect::<Vec<_>>()).await;
+    }
+    format!("/v1/query?from={from}&to={NOW}&step=1m")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_error_of_a_percentile_is_that_of_the_returned_rows() {
+    let clock = TestClock::at(NOW);
+    let node = turned_node(&clock, |_| {}).await;
+    let steps = send_steps(&node, &[&[-8.0, 9.0], &[-9.0, -4.0, 4.0, 9.0]]).await;
+    for asked in [
+        "metric=a&agg=p50",
+        "metric=a&agg=p50&running=2",
+        "metric=a&agg=p50&running=total",
+        "formula=2*p50(a)",
+    ] {
+        for (limit, percent) in [(1, 1.0), (2, 100.0)] {
+            let got = node.get(&format!("{steps}&{asked}&order=time&limit={limit}")).await;
+            let errors = got.body["receipt"]["error"].as_object().expect("errors");
+            let worst = errors.values().filter_map(Value::as_f64).fold(0.0, f64::max);
+            assert_eq!((worst * 100.0).round(), percent, "{asked}: {got:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_computed_from_a_sum_that_is_out_of_range() {
+    let clock = TestClock::at(NOW);
+    let node = turned_node(&clock, |_| {}).await;
+    let steps = send_steps(&node, &[&[1e308, 1e308], &[4.0], &[6.0]]).await;
+    // `exact` adds this up separately from the other user's values.
+    let at = NOW - 3 * MINUTE;
+    let other = |n| json!({"event": "a", "user_id": format!("v{n}"), "timestamp": at, "value": 1});
+    send(&node, &[1, 2, 3].map(other)).await;
+    for (asked, pointer, right) in [
+        ("formula=sum(a)-1", "/values/value", [None, Some(3.0), Some(5.0)]),
+        ("formula=sum(a)-1&running=total", "/values/value", [None; 3]),
+        ("formula=sum(a)-1&running=2", "/values/value", [None, None, Some(4.0)]),
+        ("metric=a&agg=avg&running=2", "/values/avg", [None, None, Some(5.0)]),
+        ("metric=a&agg=users,sum&exact=1", "/values/sum", [None, Some(4.0), Some(6.0)]),
+    ] {
+        let got = node.get(&format!("{steps}&{asked}&order=time")).await;
+        let rows = got.body["data"].as_array().unwrap_or_else(|| panic!("{got:?}"));
+        let values = rows.iter().map(|row| row.pointer(pointer).expect("a value").as_f64());
+        assert_eq!(values.collect::<Vec<_>>(), right, "{asked}");
+    }
+}

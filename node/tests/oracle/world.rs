@@ -325,6 +325,7 @@ impl World {
         let mut page = vec![("limit", limit.to_string())];
         let also_otherwise = self.random.one_in(3);
         let (mut data, mut receipt) = (Vec::new(), Value::Null);
+        let mut errors = Vec::new();
         loop {
             let got = self.fetch(&ask, &page, ask.by_post).await;
             if !got.is_ok() {
@@ -349,6 +350,8 @@ impl World {
                     rows.len()
                 ));
             }
+            errors
+                .push((data.len()..data.len() + rows.len(), got.body["receipt"]["error"].clone()));
             data.extend(rows);
             match cursor {
                 Some(cursor) => {
@@ -358,7 +361,7 @@ impl World {
                 None => break,
             }
         }
-        let wrong = Checker::new(&ask, &expected, now).check(&data, &receipt);
+        let wrong = Checker::new(&ask, &expected, now).check(&data, &receipt, &errors);
         if wrong.is_empty() {
             Ok(())
         } else {

@@ -1,6 +1,7 @@
 //! Turns the answers of the shards into the answer for the client: `PartialAnswer -> Answer`, with
 //! a [`Receipt`].
 
+mod accuracy;
 mod receipt;
 
 use std::borrow::Cow;
@@ -11,6 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
+pub use self::accuracy::Accuracies;
+pub(crate) use self::accuracy::Accuracy;
 use self::receipt::SOURCES;
 pub use self::receipt::{Covered, LateOpen, Lost, Receipt, ShardsAnswered, Uncounted};
 use super::GroupKey;
@@ -201,6 +204,8 @@ pub struct Row {
     /// Value of each requested aggregate; null if there is none.
     #[serde(serialize_with = "whole_as_integer")]
     pub values: BTreeMap<String, Option<f64>>,
+    #[serde(skip)]
+    pub accuracies: Accuracies,
     /// The time range that the values cover, if it differs from the requested range
     /// (`receipt.rounded`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -210,6 +215,13 @@ pub struct Row {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub compare: Option<Compared>,
+}
+
+/// The largest relative error of one value in these rows and in their comparisons.
+pub(crate) fn worst_error(rows: &[Row], at: usize) -> f64 {
+    let earlier = rows.iter().filter_map(|row| row.compare.as_ref()).map(|row| &row.accuracies);
+    let all = rows.iter().map(|row| &row.accuracies).chain(earlier);
+    all.map(|accuracies| accuracies.get(at).error()).fold(0.0, f64::max)
 }
 
 /// The corresponding row of the earlier range.
@@ -222,6 +234,8 @@ pub struct Compared {
     /// Value of each requested aggregate; null if there is none.
     #[serde(serialize_with = "whole_as_integer")]
     pub values: BTreeMap<String, Option<f64>>,
+    #[serde(skip)]
+    pub accuracies: Accuracies,
     /// The time range that the values cover, if it differs from the expected range
     /// (`receipt.rounded`).
     #[serde(default, skip_serializing_if = "Option::is_none")]

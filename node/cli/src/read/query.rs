@@ -503,10 +503,12 @@ mod tests {
             ])),
             rest: false,
             values: values(5.0),
+            accuracies: Default::default(),
             covers: None,
             compare: Some(Compared {
                 time: Some("e".to_owned()),
                 values: values(2.5),
+                accuracies: Default::default(),
                 covers: None,
             }),
         };

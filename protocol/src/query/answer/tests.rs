@@ -81,6 +81,7 @@ fn serialized_rows_are_reused_until_they_change() {
         group: None,
         rest: false,
         values: BTreeMap::from([("count".to_owned(), Some(count))]),
+        accuracies: Default::default(),
         covers: None,
         compare: None,
     };

@@ -11,7 +11,7 @@ use crate::aggregate::Accumulator;
 use crate::error::Problem;
 use crate::limits::ANSWER_CELLS_MAX;
 use crate::query::GroupKey;
-use crate::query::answer::{Compared, Covered, Row};
+use crate::query::answer::{Accuracies, Accuracy, Compared, Covered, Row, worst_error};
 use crate::query::request::{Aggregate, Fill, Order, TimeRange};
 use crate::time::rfc3339;
 
@@ -70,7 +70,7 @@ pub struct PagePosition {
 }
 
 /// The rows of one page, the position where the next one begins, and the relative error of each
-/// aggregate in the whole answer.
+/// aggregate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Page {
     pub rows: Vec<Row>,
@@ -140,10 +140,16 @@ pub fn lay_out(
         value: line.value,
     });
     let rest = rest_name(&groups);
-    let rows =
+    let rows: Vec<Row> =
         lines.iter().map(|line| row(layout, line, &groups, &rest, current, earlier)).collect();
     let of_all = |(at, aggregate): (usize, &Aggregate)| {
-        Some((aggregate.label().to_owned(), relative_error(at, aggregate, current, earlier)?))
+        let least = error_of(aggregate, &Accumulator::default())?;
+        let worst = match aggregate {
+            Aggregate::Quantile { .. } => worst_error(&rows, at),
+            // Estimated counts also decide which rows are on the page, and their error is small.
+            _ => worst_of_cells(at, aggregate, current, earlier),
+        };
+        Some((aggregate.label().to_owned(), worst.max(least)))
     };
     let error = layout.aggregates.iter().enumerate().filter_map(of_all).collect();
     Ok(Page { rows, next, error })
@@ -294,6 +300,12 @@ impl Layout<'_> {
         }
     }
 
+    fn accuracies(&self, merged: &Merged, cell: Option<u32>) -> Accuracies {
+        let Some(cell) = cell else { return Accuracies::default() };
+        let all = self.aggregates.iter().enumerate();
+        Accuracies::new(all.map(|(at, aggregate)| merged.accuracy(cell as usize, at, aggregate)))
+    }
+
     fn values(
         &self,
         merged: &Merged,
@@ -338,6 +350,7 @@ fn row(
             line.current,
             layout.is_known(CURRENT, line.bucket, time_ms),
         ),
+        accuracies: layout.accuracies(current, line.current),
         covers: layout
             .covers
             .get(line.bucket as usize)
@@ -358,7 +371,9 @@ fn row(
             };
             let covers =
                 step.covers.filter(|_| step.is_rounded).map(|range| Covered::of(range).into());
-            Compared { time: layout.starts.map(|_| rfc3339(step.start_ms)), values, covers }
+            let accuracies = layout.accuracies(earlier, step.covers.and(line.earlier));
+            let time = layout.starts.map(|_| rfc3339(step.start_ms));
+            Compared { time, values, accuracies, covers }
         }),
     }
 }
@@ -383,27 +398,41 @@ pub fn value_of(aggregate: &Aggregate, cell: &Accumulator) -> Option<f64> {
     }
 }
 
-/// The largest error of any cell. `None` for aggregates that are always exact.
-fn relative_error(
+/// The largest error of any cell.
+fn worst_of_cells(
     at: usize,
     aggregate: &Aggregate,
     current: &Merged,
     earlier: Option<&Merged>,
-) -> Option<f64> {
-    let least = error_of(aggregate, &Accumulator::default())?;
-    let of = |merged: &Merged| match &merged.figures {
-        Some(figures) => figures.error(at),
-        None => merged
-            .cells
-            .iter()
-            .filter_map(|cell| error_of(aggregate, &cell.values))
-            .reduce(f64::max),
+) -> f64 {
+    let of = |merged: &Merged| {
+        let cells = 0..merged.cells.len();
+        cells.map(|cell| merged.accuracy(cell, at, aggregate).error()).fold(0.0, f64::max)
     };
-    Some([Some(current), earlier].into_iter().flatten().filter_map(of).fold(least, f64::max))
+    of(current).max(earlier.map_or(0.0, of))
+}
+
+impl Merged {
+    fn accuracy(&self, cell: usize, at: usize, aggregate: &Aggregate) -> Accuracy {
+        match &self.figures {
+            Some(figures) => figures.accuracy(cell, at),
+            None => accuracy_of(aggregate, &self.cells[cell].values),
+        }
+    }
+}
+
+pub(super) fn accuracy_of(aggregate: &Aggregate, cell: &Accumulator) -> Accuracy {
+    match aggregate {
+        _ if aggregate.is_of_values() && cell.value_count == 0 => Accuracy::EXACT,
+        Aggregate::Sum | Aggregate::Avg if value_of(aggregate, cell).is_none() => {
+            Accuracy::OutOfRange
+        }
+        _ => error_of(aggregate, cell).map_or(Accuracy::EXACT, Accuracy::Within),
+    }
 }
 
 /// The possible error of a cell's value. `None` for aggregates that are always exact.
-pub(super) fn error_of(aggregate: &Aggregate, cell: &Accumulator) -> Option<f64> {
+fn error_of(aggregate: &Aggregate, cell: &Accumulator) -> Option<f64> {
     match aggregate {
         Aggregate::Users | Aggregate::Unique => Some(cell.users.relative_error()),
         Aggregate::Sessions => Some(cell.sessions.relative_error()),

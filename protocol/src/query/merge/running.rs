@@ -1,66 +1,59 @@
 //! Running totals and moving averages, whose values depend on more than their own step.
 
-use super::rows::{error_of, value_of};
+use super::rows::{accuracy_of, value_of};
 use super::{Cell, Merged, too_many_cells};
 use crate::aggregate::Accumulator;
 use crate::aggregate::interval::Interval;
 use crate::error::Problem;
 use crate::limits::RUNNING_CELLS_MAX;
+use crate::query::answer::Accuracy;
 use crate::query::request::{Aggregate, Running};
 
 /// Values that replace those of the cells.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Figures {
     /// Values by cell and aggregate.
-    values: Vec<Option<f64>>,
-    /// The largest relative error by aggregate. `None` for aggregates that are always exact.
-    errors: Vec<Option<f64>>,
+    values: Vec<Step>,
+    /// Number of values per cell.
+    aggregates: usize,
 }
 
-/// The value of an aggregate in one step, with its relative error.
-#[derive(Clone, Copy)]
+/// The value of an aggregate in one step.
+#[derive(Clone, Copy, Debug, PartialEq)]
 struct Step {
-    value: f64,
-    error: f64,
+    value: Option<f64>,
+    accuracy: Accuracy,
+}
+
+impl Step {
+    const UNKNOWN: Self = Self { value: None, accuracy: Accuracy::EXACT };
+    const OUT_OF_RANGE: Self = Self { value: None, accuracy: Accuracy::OutOfRange };
 }
 
 impl Figures {
     pub(super) fn value(&self, cell: usize, aggregate: usize) -> Option<f64> {
-        self.values.get(cell * self.errors.len() + aggregate).copied().flatten()
+        self.step(cell, aggregate).value
     }
 
-    pub(super) fn error(&self, aggregate: usize) -> Option<f64> {
-        self.errors.get(aggregate).copied().flatten()
+    pub(super) fn accuracy(&self, cell: usize, aggregate: usize) -> Accuracy {
+        self.step(cell, aggregate).accuracy
     }
 
-    /// Allows for the errors of a cell.
-    fn note(&mut self, aggregates: &[Aggregate], values: &Accumulator) {
-        for (error, aggregate) in self.errors.iter_mut().zip(aggregates) {
-            *error = error.zip(error_of(aggregate, values)).map(|(one, other)| one.max(other));
-        }
-    }
-
-    /// Returns the average of each aggregate over `steps`, and allows for its error.
-    fn averages(&mut self, steps: &[Vec<Option<Step>>]) -> Vec<Option<f64>> {
-        let of = |(at, error): (usize, &mut Option<f64>)| {
-            let known = steps.iter().filter_map(|step| step[at]);
-            *error = error.map(|error| error.max(error_of_cancelling(known.clone())));
-            average(known.map(|step| step.value))
-        };
-        self.errors.iter_mut().enumerate().map(of).collect()
+    fn step(&self, cell: usize, aggregate: usize) -> Step {
+        self.values.get(cell * self.aggregates + aggregate).copied().unwrap_or(Step::UNKNOWN)
     }
 }
 
 impl Merged {
     /// Takes the values of some steps away.
     pub fn forget(&mut self, is_unknown: impl Fn(u32) -> bool) {
-        let Some(Figures { values, errors }) = &mut self.figures else {
+        let Some(Figures { values, aggregates }) = &mut self.figures else {
             self.cells.retain(|cell| !is_unknown(cell.bucket));
             return;
         };
-        for (cell, values) in self.cells.iter().zip(values.chunks_mut(errors.len().max(1))) {
+        for (cell, values) in self.cells.iter().zip(values.chunks_mut((*aggregates).max(1))) {
             if is_unknown(cell.bucket) {
-                values.fill(None);
+                values.fill(Step::UNKNOWN);
             }
         }
     }
@@ -82,44 +75,35 @@ impl Merged {
         if self.groups.len().saturating_mul(begun as usize) > RUNNING_CELLS_MAX {
             return Err(too_many_cells(RUNNING_CELLS_MAX));
         }
-        let mut figures = Figures {
-            values: Vec::new(),
-            errors: aggregates.iter().map(|a| error_of(a, &Accumulator::default())).collect(),
-        };
+        let mut figures = Figures { values: Vec::new(), aggregates: aggregates.len() };
         let mut of_groups: Vec<Vec<Cell>> = vec![Vec::new(); self.groups.len()];
         for cell in std::mem::take(&mut self.cells) {
             of_groups[cell.group as usize].push(cell);
         }
         // Sorted by step and group, like the cells.
-        let mut steps: Vec<Vec<(Cell, Vec<Option<f64>>)>> =
+        let mut steps: Vec<Vec<(Cell, Vec<Step>)>> =
             vec![Vec::new(); begun.saturating_sub(lead) as usize];
         for (group, cells) in (0..).zip(of_groups) {
             let mut cells = cells.into_iter().peekable();
             let mut total = Accumulator::default();
-            let mut before: Vec<Vec<Option<Step>>> = Vec::new();
+            let mut before: Vec<Vec<Step>> = Vec::new();
             for bucket in 0..begun {
                 let cell = cells.next_if(|cell| cell.bucket == bucket).map(|cell| cell.values);
                 let count = cell.as_ref().map_or(0, |values| values.count);
-                let values: Vec<Option<f64>> = match running {
+                let values: Vec<Step> = match running {
                     Running::Total => {
                         if let Some(values) = &cell {
                             total.merge(values);
                             total.materialize();
-                            figures.note(aggregates, &total);
                         }
-                        let is_known = is_complete || total.count > 0;
-                        aggregates.iter().map(|a| known(a, &total).filter(|_| is_known)).collect()
+                        steps_of(aggregates, &total, is_complete || total.count > 0)
                     }
                     Running::Average { steps } => {
                         let is_known = is_complete || cell.is_some();
-                        let values = cell.unwrap_or_default();
-                        figures.note(aggregates, &values);
-                        let step_of = |aggregate| {
-                            let value = known(aggregate, &values).filter(|_| is_known)?;
-                            Some(Step { value, error: error_of(aggregate, &values).unwrap_or(0.0) })
-                        };
-                        before.push(aggregates.iter().map(step_of).collect());
-                        figures.averages(&before[before.len().saturating_sub(steps.into())..])
+                        before.push(steps_of(aggregates, &cell.unwrap_or_default(), is_known));
+                        let window = &before[before.len().saturating_sub(steps.into())..];
+                        let of = |at: usize| average(window.iter().map(|step| step[at]));
+                        (0..aggregates.len()).map(of).collect()
                     }
                 };
                 if let Some(step) = bucket.checked_sub(lead) {
@@ -138,28 +122,42 @@ impl Merged {
     }
 }
 
-/// Returns the value of an aggregate within a running total, where the sum of no values is 0.
-fn known(aggregate: &Aggregate, values: &Accumulator) -> Option<f64> {
-    value_of(aggregate, values)
-        .or_else(|| (aggregate.has_zero() && values.value_count == 0).then_some(0.0))
+/// The value of each aggregate in a cell. Here the sum of no values is 0.
+fn steps_of(aggregates: &[Aggregate], cell: &Accumulator, is_known: bool) -> Vec<Step> {
+    let of = |aggregate: &Aggregate| {
+        let zero = (aggregate.has_zero() && cell.value_count == 0).then_some(0.0);
+        let value = value_of(aggregate, cell).or(zero).filter(|_| is_known);
+        Step { value, accuracy: accuracy_of(aggregate, cell) }
+    };
+    aggregates.iter().map(of).collect()
 }
 
-/// The relative error of the average of steps with different signs. 0 for other steps, whose
-/// average is no further off than the worst of them.
-fn error_of_cancelling(steps: impl Iterator<Item = Step> + Clone) -> f64 {
-    let values = steps.clone().map(|step| step.value);
-    if values.clone().all(|value| value >= 0.0) || values.clone().all(|value| value <= 0.0) {
-        return 0.0;
+/// The average of the steps that have values.
+fn average(steps: impl Iterator<Item = Step> + Clone) -> Step {
+    if steps.clone().any(|step| step.accuracy == Accuracy::OutOfRange) {
+        return Step::OUT_OF_RANGE;
     }
-    let bounds = steps.map(|step| Interval::around(step.value, step.error));
-    let total = bounds.fold(Interval::exact(0.0), |total, one| total.combine(one, |a, b| a + b));
-    total.relative_error(values.sum())
+    let known = steps.filter_map(|step| Some((step.value?, step.accuracy.error())));
+    let (count, sum) =
+        known.clone().fold((0_u32, 0.0_f64), |(count, sum), (value, _)| (count + 1, sum + value));
+    if !sum.is_finite() {
+        return Step::OUT_OF_RANGE;
+    }
+    let value = (count > 0).then(|| sum / f64::from(count));
+    Step { value, accuracy: Accuracy::Within(error_of_sum(known)) }
 }
 
-/// The average of the known values.
-fn average(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let (count, sum) = values.fold((0_u32, 0.0), |(count, sum), value| (count + 1, sum + value));
-    (count > 0).then(|| sum / f64::from(count)).filter(|average| average.is_finite())
+/// The relative error of a sum of values, each with its own. Unless their signs differ, it is no
+/// further off than the worst of them.
+fn error_of_sum(terms: impl Iterator<Item = (f64, f64)> + Clone) -> f64 {
+    let worst = terms.clone().map(|(_, error)| error).fold(0.0, f64::max);
+    let values = terms.clone().map(|(value, _)| value);
+    if values.clone().all(|value| value >= 0.0) || values.clone().all(|value| value <= 0.0) {
+        return worst;
+    }
+    let bounds = terms.map(|(value, error)| Interval::around(value, error));
+    let total = bounds.fold(Interval::exact(0.0), |total, one| total.combine(one, |a, b| a + b));
+    total.relative_error(values.sum()).max(worst)
 }
 
 #[cfg(test)]
@@ -189,7 +187,7 @@ mod tests {
             .run(running, &aggregates, lead, steps.len() as u32, true)
             .expect("few cells");
         let figures = merged.figures.as_ref().expect("made");
-        assert_eq!(figures.errors, [None, Some(0.0), None, None]);
+        assert!(figures.values.iter().all(|step| step.accuracy == Accuracy::EXACT));
         (0..merged.cells.len())
             .map(|cell| (0..aggregates.len()).map(|at| figures.value(cell, at)).collect())
             .collect()

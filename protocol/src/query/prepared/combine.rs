@@ -7,12 +7,15 @@ use super::{PreparedQuery, QueryRange, too_many_rows};
 use crate::aggregate::interval::{ERROR_MAX, Interval};
 use crate::error::{ErrorCode, Problem};
 use crate::limits::ROWS_MAX;
-use crate::query::answer::{Answer, Compared, Receipt, Row};
+use crate::query::answer::{Accuracies, Accuracy, Answer, Compared, Receipt, Row, worst_error};
 use crate::query::request::formula::{Figure, Formula};
 use crate::query::request::{Aggregate, Order};
 use crate::time::{SECOND_MS, rfc3339};
 
 type Values = BTreeMap<String, Option<f64>>;
+
+/// What a part has for one row.
+type Found<'r> = (&'r Values, &'r Accuracies);
 
 /// Sort position of a row: by time, then by group. Null comes after other values, and the row for
 /// all remaining groups comes last.
@@ -22,6 +25,8 @@ type Place<'r> = (Option<&'r str>, bool, Vec<(bool, &'r str)>);
 struct Source<'f> {
     part: usize,
     aggregate: &'f Aggregate,
+    /// Position of the aggregate among those of the part.
+    at: Option<usize>,
     /// Whether a group that the answer lacks may be in its `__other__`.
     has_overflow: bool,
 }
@@ -39,7 +44,7 @@ impl Source<'_> {
 
 /// The values of one row: those of the requested range, or of the range it is compared with.
 struct Side<'r> {
-    values: Vec<Option<&'r Values>>,
+    values: Vec<Option<Found<'r>>>,
     /// Whether a missing value means 0.
     is_known: bool,
 }
@@ -47,10 +52,17 @@ struct Side<'r> {
 impl Side<'_> {
     fn value(&self, source: &Source<'_>) -> Option<f64> {
         let value = self.values[source.part]
-            .and_then(|values| values.get(source.aggregate.label()).copied().flatten());
-        value.or_else(|| {
-            (self.is_known && !source.has_overflow && source.aggregate.has_zero()).then_some(0.0)
-        })
+            .and_then(|(values, _)| values.get(source.aggregate.label()).copied().flatten());
+        let is_zero = self.is_known
+            && !source.has_overflow
+            && source.aggregate.has_zero()
+            && self.accuracy(source) != Accuracy::OutOfRange;
+        value.or(is_zero.then_some(0.0))
+    }
+
+    fn accuracy(&self, source: &Source<'_>) -> Accuracy {
+        let found = self.values[source.part].zip(source.at);
+        found.map_or(Accuracy::EXACT, |((_, accuracies), at)| accuracies.get(at))
     }
 }
 
@@ -78,6 +90,11 @@ pub(crate) fn combine(
         .map(|(operand, part)| Source {
             part: *part,
             aggregate: &operand.aggregate,
+            at: parts[*part]
+                .query
+                .aggregates
+                .iter()
+                .position(|aggregate| aggregate.label() == operand.aggregate.label()),
             has_overflow: parts[*part].reads_events() && answers[*part].receipt.other_share > 0.0,
         })
         .collect();
@@ -104,48 +121,55 @@ pub(crate) fn combine(
     let earlier_in_gaps = times_in_gaps(parts, &answers, |part| part.earlier.as_ref());
     // Steps begin on whole seconds, so their timestamps can be compared as text.
     let now = rfc3339(prepared.now_ms().div_euclid(SECOND_MS) * SECOND_MS);
-    let errors: Vec<f64> = sources
-        .iter()
-        .map(|source| error_of(&answers[source.part].receipt, source.aggregate))
-        .collect();
-    let mut worst = 0.0_f64;
     let mut rows = Vec::with_capacity(lines.len());
     for (place, line) in &lines {
         let Some(first) = line.iter().flatten().next() else { continue };
         let has_begun = place.0.is_none_or(|time| time <= now.as_str());
-        let side = |of: fn(&Row) -> Option<&Values>, is_known: bool| Side {
+        let side = |of: fn(&Row) -> Option<Found<'_>>, is_known: bool| Side {
             values: line.iter().map(|row| row.and_then(of)).collect(),
             is_known: is_complete && is_known,
         };
-        let mut reckon = |side: &Side<'_>| -> Values {
+        // The accuracies are those of the operands, followed by that of the result.
+        let reckon = |side: &Side<'_>| -> (Values, Accuracies) {
+            let errors: Vec<f64> =
+                sources.iter().map(|source| side.accuracy(source).error()).collect();
             let values: Vec<Option<f64>> =
                 sources.iter().map(|source| side.value(source)).collect();
             let figure = |at: usize| {
                 values[at].map(|value| Figure { value, error: value.abs() * errors[at] })
             };
             let result = is_whole.then(|| formula.expression.evaluate(&figure)).flatten();
-            if let Some(result) = result {
+            let error = result.map_or(0.0, |result| {
                 let bounds = |at: usize| sources[at].bounds(values[at].unwrap_or(0.0), errors[at]);
-                worst = worst.max(relative_error(result, formula.expression.bounds(&bounds)));
-            }
-            let scale = if formula.unit.as_deref() == Some("%") { 100.0 } else { 1.0 };
+                relative_error(result, formula.expression.bounds(&bounds))
+            });
+            let scale: f64 = if formula.unit.as_deref() == Some("%") { 100.0 } else { 1.0 };
             let mut all: Values =
                 formula.operands.iter().map(ToString::to_string).zip(values).collect();
-            all.insert(formula.name.clone(), result.map(|figure| figure.value * scale));
-            all
+            let scaled = result.map(|figure| figure.value * scale);
+            all.insert(formula.name.clone(), scaled.filter(|value| value.is_finite()));
+            (all, Accuracies::new(errors.iter().copied().chain([error]).map(Accuracy::Within)))
         };
         let is_outside = |gaps: &BTreeSet<String>| place.0.is_none_or(|time| !gaps.contains(time));
-        let values = reckon(&side(|row| Some(&row.values), has_begun && is_outside(&in_gaps)));
+        let (values, accuracies) = reckon(&side(
+            |row| Some((&row.values, &row.accuracies)),
+            has_begun && is_outside(&in_gaps),
+        ));
         let earlier = line.iter().flatten().find_map(|row| row.compare.as_ref());
         let compare = earlier.map(|earlier| {
             // If no part has a value for the earlier step, the formula has none either.
             let all = line.iter().flatten().filter_map(|row| row.compare.as_ref());
             let is_there = all.flat_map(|compared| compared.values.values()).any(Option::is_some);
-            let values = reckon(&side(
-                |row| row.compare.as_ref().map(|compared| &compared.values),
+            let (values, accuracies) = reckon(&side(
+                |row| row.compare.as_ref().map(|then| (&then.values, &then.accuracies)),
                 is_there && is_outside(&earlier_in_gaps),
             ));
-            Compared { time: earlier.time.clone(), values, covers: earlier.covers.clone() }
+            Compared {
+                time: earlier.time.clone(),
+                values,
+                accuracies,
+                covers: earlier.covers.clone(),
+            }
         });
         let group = (!names.is_empty()).then(|| {
             let own =
@@ -159,6 +183,7 @@ pub(crate) fn combine(
             group,
             rest: first.rest,
             values,
+            accuracies,
             covers: first.covers.clone(),
             compare,
         });
@@ -168,16 +193,12 @@ pub(crate) fn combine(
         return Err(too_many_rows(ROWS_MAX, "group by less (`top`), or take a coarser step"));
     }
     rows.truncate(prepared.query.limit);
-    let mut errors: BTreeMap<String, f64> = formula
-        .operands
-        .iter()
-        .map(ToString::to_string)
-        .zip(errors)
+    let labels = formula.operands.iter().map(ToString::to_string).chain([formula.name.clone()]);
+    let errors: BTreeMap<String, f64> = labels
+        .enumerate()
+        .map(|(at, label)| (label, worst_error(&rows, at)))
         .filter(|(_, error)| *error > 0.0)
         .collect();
-    if worst > 0.0 {
-        errors.insert(formula.name.clone(), worst);
-    }
     drop(lines);
     let receipt = answers.into_iter().map(|answer| answer.receipt).reduce(Receipt::then);
     let receipt =
@@ -216,10 +237,6 @@ fn place<'r>(row: &'r Row, names: &[String]) -> Place<'r> {
 fn relative_error(Figure { value, error }: Figure, bounds: Interval) -> f64 {
     let of_figure = if value == 0.0 { 0.0 } else { error / value.abs() };
     bounds.relative_error(value).max(of_figure).min(ERROR_MAX)
-}
-
-fn error_of(receipt: &Receipt, aggregate: &Aggregate) -> f64 {
-    receipt.error.get(aggregate.label()).copied().unwrap_or(0.0)
 }
 
 /// Sorts rows that are already in order of time and group. When sorting by value, unknown values

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::query::answer::Row;
+use crate::query::answer::{Accuracy, Row};
 use crate::query::request::{Aggregate, MetricQuery, Order};
 
 /// Name of the temporary group dimension that holds a row's partition until the partitions are
@@ -21,6 +21,12 @@ type Place = (Option<String>, Option<BTreeMap<String, Option<String>>>);
 pub(crate) fn added_up(query: &MetricQuery, rows: Vec<Row>) -> Vec<Row> {
     let mut whole: BTreeMap<Place, Row> = BTreeMap::new();
     for mut row in rows {
+        for (at, aggregate) in query.aggregates.iter().enumerate() {
+            if row.accuracies.get(at) == Accuracy::OutOfRange {
+                // Unlike null, this spoils the total.
+                row.values.insert(aggregate.label().to_owned(), Some(f64::NAN));
+            }
+        }
         row.group = row.group.take().map(|mut group| {
             group.remove(PART);
             group
@@ -39,6 +45,9 @@ pub(crate) fn added_up(query: &MetricQuery, rows: Vec<Row>) -> Vec<Row> {
         }
     }
     let mut rows: Vec<Row> = whole.into_values().collect();
+    for value in rows.iter_mut().flat_map(|row| row.values.values_mut()) {
+        *value = value.filter(|total| total.is_finite());
+    }
     let first = query.aggregates.first().map(Aggregate::label).unwrap_or_default();
     let value = |row: &Row| row.values.get(first).copied().flatten();
     match query.order {

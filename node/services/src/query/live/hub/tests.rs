@@ -50,6 +50,7 @@ impl Source for Fake {
                 group: None,
                 rest: false,
                 values: BTreeMap::from([("count".to_owned(), Some(count))]),
+                accuracies: Default::default(),
                 covers: None,
                 compare: None,
             }]

@@ -40,6 +40,7 @@ fn answer(rows: &[(u8, u32)]) -> Answer {
         )])),
         rest: false,
         values: BTreeMap::from([("count".to_owned(), Some(f64::from(count)))]),
+        accuracies: Default::default(),
         covers: None,
         compare: None,
     };
