@@ -63,6 +63,7 @@ impl<'a, 'm> Checker<'a, 'm> {
         self.receipt(receipt);
         let mut left = self.places();
         for (page, errors) in pages {
+            self.percentile_errors(&rows[page.clone()], errors);
             for row in &rows[page.clone()] {
                 let Some(place) = self.place(row) else { continue };
                 match left.remove(&place) {
@@ -295,6 +296,30 @@ impl<'a, 'm> Checker<'a, 'm> {
         }
     }
 
+    /// Checks that a page states no larger errors than its own rows justify.
+    fn percentile_errors(&mut self, rows: &[Value], errors: &Value) {
+        let places: Vec<_> = rows.iter().filter_map(|row| self.place(row)).collect();
+        let (ask, expected) = (self.ask, self.expected);
+        for label in ask.aggregates.iter().filter(|label| label.starts_with('p')) {
+            let mut most = 0.01_f64;
+            for leg in expected.earlier.iter().chain([&expected.current]) {
+                for place in &places {
+                    let Some(cell) = leg.cells.get(place) else { continue };
+                    // The model does not know which values of an expired step are left.
+                    let read = leg.reading.steps[place.0].1;
+                    let is_expired = read.is_some_and(|(begins, _)| begins < leg.kept_from);
+                    if is_near_zero(cell) {
+                        most = most.max(if is_expired { 1.0 } else { error_max(label, cell) });
+                    }
+                }
+            }
+            let error = &errors[label];
+            if error.as_f64().is_none_or(|error| !(0.01..=most).contains(&error)) {
+                self.wrong(format!("receipt: error of {label} is {error}, at most {most} is due"));
+            }
+        }
+    }
+
     /// Checks that the rows are sorted by their own values, with ties broken by time and then by
     /// group, and nulls last.
     fn order(&mut self, rows: &[Value]) {
@@ -349,6 +374,31 @@ fn is_near_zero(cell: &Cell<'_>) -> bool {
     (has(|v| v < 0.0) && has(|v| v > 0.0)) || has(|v| v != 0.0 && v.abs() <= 1e-9)
 }
 
+/// The values on either side of a percentile, and the share that the upper one has in it.
+fn neighbours(label: &str, cell: &Cell<'_>) -> (f64, f64, f64) {
+    let q = label[1..].parse::<f64>().expect("pNN") / 100.0;
+    let mut sorted = cell.values.clone();
+    sorted.sort_by(f64::total_cmp);
+    let position = q * (sorted.len() - 1) as f64;
+    (sorted[position.floor() as usize], sorted[position.ceil() as usize], position.fract())
+}
+
+/// The largest error that may be stated for a percentile, from the true values alone.
+fn error_max(label: &str, cell: &Cell<'_>) -> f64 {
+    let (below, above, share) = neighbours(label, cell);
+    let is_tiny = below.abs().min(above.abs()) <= 1e-9;
+    if !is_tiny && (below < 0.0) == (above < 0.0) {
+        return 0.01;
+    }
+    let (below, above) = (below * (1.0 - share), above * share);
+    // The node takes its 1 % from estimates, which makes up to 1.021 % of the true values.
+    let margin = 0.0103 * below.abs() + 0.0103 * above.abs() + if is_tiny { 1e-9 } else { 0.0 };
+    // Its estimate can be off by one margin, and it must allow for another around that.
+    let size = (below + above).abs();
+    let (least, most) = (size - 2.0 * margin, size + 2.0 * margin);
+    if least > margin && most.is_finite() { margin / least } else { 1.0 }
+}
+
 /// Checks one value. `None` if it is right.
 fn value(aggregate: &str, cell: &Cell<'_>, got: &Value, errors: &Value) -> Option<String> {
     let number = got.as_f64();
@@ -389,15 +439,8 @@ fn value(aggregate: &str, cell: &Cell<'_>, got: &Value, errors: &Value) -> Optio
             exactly(latest.map(|(_, value)| *value))
         }
         quantile => {
-            let q = quantile[1..].parse::<f64>().expect("pNN") / 100.0;
-            let mut sorted = cell.values.clone();
-            sorted.sort_by(f64::total_cmp);
-            let position = q * (count - 1) as f64;
-            let (below, above) =
-                (sorted[position.floor() as usize], sorted[position.ceil() as usize]);
-            let weighed = |below: f64, above: f64| {
-                below * (1.0 - position.fract()) + above * position.fract()
-            };
+            let (below, above, share) = neighbours(quantile, cell);
+            let weighed = |below: f64, above: f64| below * (1.0 - share) + above * share;
             let want = weighed(below, above);
             // Both quantiles are within 1 %. Values below 1e-9 count as zero.
             let size = weighed(below.abs(), above.abs());
