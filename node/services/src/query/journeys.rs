@@ -346,7 +346,7 @@ impl Run {
             let _place = place;
             let people = gathered.all.people(&prepared.asked).one_of(query.sample());
             let receipt = gathered.receipt(prepared.range);
-            let receipt = JourneyReceipt { sampled, ..receipt };
+            let receipt = receipt.with_sampled(sampled);
             query.answer(&prepared, &people, &gathered.all, receipt, should_stop)
         };
         let answer = self.compute(work).await?;
@@ -469,7 +469,7 @@ impl Run {
             }
             let receipt = gathered.receipt(prepared.range).seen(&people, should_stop)?;
             let data = query.explain(&prepared, &people, &order, &gathered.all);
-            Some(Explained { data, receipt: JourneyReceipt { sampled, ..receipt } })
+            Some(Explained { data, receipt: receipt.with_sampled(sampled) })
         };
         self.compute(work).await
     }

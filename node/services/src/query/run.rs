@@ -88,8 +88,8 @@ impl Run {
         self.timeout.saturating_sub(self.age())
     }
 
-    /// The share that sampling has kept of the events behind an answer about people.
-    pub(super) async fn sampled(&self, asked: &ShardRowsQuery) -> f64 {
+    /// The share that sampling has kept of the events behind an answer about people, if known.
+    pub(super) async fn sampled(&self, asked: &ShardRowsQuery) -> Option<f64> {
         let (router, agreed) = (&self.service.shared.router, self.service.agreed());
         let now_ms = self.service.now_ms();
         let weights = Weights { router, agreed: &agreed, caller: &self.caller, now_ms };
@@ -270,12 +270,15 @@ impl Run {
                 (Some(earlier), fresh.max(fresh_then))
             }
         };
+        let mut knows_share = true;
         let sampled = if prepared.query.counts_people() {
             // Counts of people are not weighted.
             let mut least = 1.0_f64;
             for range in prepared.earlier.iter().chain([&prepared.current]) {
                 if let Some(asked) = range.shard_query.people_asked() {
-                    least = least.min(self.sampled(&asked).await);
+                    let share = self.sampled(&asked).await;
+                    knows_share &= share.is_some();
+                    least = least.min(share.unwrap_or(1.0));
                 }
             }
             least
@@ -296,6 +299,7 @@ impl Run {
         })
         .await?;
         answer.receipt.sampled = sampled;
+        answer.receipt.complete &= knows_share;
         // A property may occur only in the events that are archived.
         if prepared.reads_events() && answer.receipt.archived.is_empty() {
             self.check_names(prepared, &answer).await?;

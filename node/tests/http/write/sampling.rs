@@ -1,8 +1,9 @@
 //! Sampling: out of many similar events only some are stored, weighted to represent all of them.
 
+use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::http::harness::TestNode;
+use crate::http::harness::{TestNode, answer};
 
 const EVENTS: u32 = 5_000;
 
@@ -114,4 +115,24 @@ async fn promql_says_what_was_sampled() {
     let got = node.get("/prometheus/api/v1/query?query=sum(increase(move[1h]))").await;
     assert!(got.body["infos"].to_string().contains("sampling kept 10 % of"), "{got:?}");
     assert!(got.body["warnings"].is_null(), "{got:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_link_to_a_dashboard_learns_the_setting_and_not_the_counted_share() {
+    let node = TestNode::start().await;
+    node.set(json!({"sampling.events": "{ move = 0.1 }"})).await;
+    assert!(node.post_ndjson(moves()).await.is_ok());
+    node.set(json!({"sampling.events": "{ move = 0.5 }"})).await;
+    let query = json!({"metric": "move", "agg": ["people"]});
+    let board = json!({"title": "Moves", "panels": [{"id": "a", "kind": "query", "query": query}]});
+    assert!(node.put_json("/v1/dashboards/moves", &board).await.is_ok());
+    let admin = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await;
+    let admin = admin.body["key"].as_str().expect("a key");
+    let link = json!({"scopes": ["query"], "queries": ["dashboard:moves"]});
+    let link = answer(node.request(Method::POST, "/v1/keys").bearer_auth(admin).json(&link)).await;
+    for (key, share) in [(admin, 0.1), (link.body["key"].as_str().expect("a key"), 0.5)] {
+        let asked = node.request(Method::GET, "/v1/query?metric=move&agg=people&range=1h");
+        let got = answer(asked.bearer_auth(key)).await;
+        assert_eq!(got.body["receipt"]["sampled"].as_f64(), Some(share), "{got:?}");
+    }
 }

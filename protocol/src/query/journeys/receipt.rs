@@ -71,6 +71,12 @@ impl Tally for Look {
 }
 
 impl JourneyReceipt {
+    /// States the share that sampling has kept. If that is unknown, events may be missing.
+    #[must_use]
+    pub fn with_sampled(self, share: Option<f64>) -> Self {
+        Self { sampled: share.unwrap_or(1.0), complete: self.complete && share.is_some(), ..self }
+    }
+
     /// Reads all people to complete the receipt, for answers that do not count people themselves.
     /// Returns `None` if the query was cancelled.
     pub fn seen(self, people: &People, should_stop: Stop<'_>) -> Option<Self> {

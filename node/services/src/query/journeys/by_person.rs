@@ -163,7 +163,7 @@ impl Run {
             let _place = place;
             let people = gathered.all.people(&asked.rows);
             let receipt = gathered.receipt(range);
-            work(&people, &gathered.all, JourneyReceipt { sampled, ..receipt }, should_stop)
+            work(&people, &gathered.all, receipt.with_sampled(sampled), should_stop)
         };
         self.compute(work).await
     }
