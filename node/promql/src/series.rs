@@ -211,8 +211,10 @@ fn merged_values(
 
 fn value(aggregate: &Aggregate, run: &[(u32, &Accumulator)]) -> Option<f64> {
     let of = |cell: &Accumulator| match value_of(aggregate, cell) {
-        // Without values, the sum is 0. It is unknown if it exceeds the range of a double.
+        // Without values, the sum is 0.
         None if *aggregate == Aggregate::Sum && cell.value_count == 0 => Some(0.0),
+        // Infinite or NaN, as in Prometheus. A missing sample would count as 0 in `sum()`.
+        None if matches!(aggregate, Aggregate::Sum | Aggregate::Avg) => cell.avg(),
         value => value,
     };
     match run {

@@ -299,3 +299,11 @@ fn limits_are_named() {
             .expect_err("11 values");
     assert!(failure.status == 422 && failure.detail.contains("series x points"), "{failure:?}");
 }
+
+#[test]
+fn a_sum_that_is_out_of_range_is_infinite_and_not_missing() {
+    let cell = Accumulator { count: 1, value_count: 1, sum: 1e308, ..Accumulator::default() };
+    for aggregate in [Aggregate::Sum, Aggregate::Avg] {
+        assert_eq!(super::value(&aggregate, &[(0, &cell), (1, &cell)]), Some(f64::INFINITY));
+    }
+}
