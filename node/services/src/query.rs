@@ -389,7 +389,12 @@ impl QueryService {
         now_ms: i64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
-        let cache_key = CacheKey::new(caller.tenant.clone(), kind, prepared, agreed, now_ms);
+        // Restricted keys are told less about the sampling behind a count of people.
+        let counts_people = prepared.query.counts_people()
+            || prepared.parts().iter().any(|part| part.query.counts_people());
+        let is_apart = kind == SINGLE && counts_people && caller.is_narrowed();
+        let kind_of_key = if is_apart { "restricted" } else { kind };
+        let cache_key = CacheKey::new(caller.tenant.clone(), kind_of_key, prepared, agreed, now_ms);
         // A composite answer covers more metrics than `prepared` names.
         let metrics = match kind {
             SINGLE if prepared.parts().is_empty() => marks_of(prepared),

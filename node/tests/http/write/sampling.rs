@@ -131,7 +131,7 @@ async fn a_link_to_a_dashboard_learns_the_setting_and_not_the_counted_share() {
     let link = json!({"scopes": ["query"], "queries": ["dashboard:moves"]});
     let link = answer(node.request(Method::POST, "/v1/keys").bearer_auth(admin).json(&link)).await;
     for (key, share) in [(admin, 0.1), (link.body["key"].as_str().expect("a key"), 0.5)] {
-        let asked = node.request(Method::GET, "/v1/query?metric=move&agg=people&range=1h");
+        let asked = node.request(Method::GET, "/v1/query?metric=move&agg=people&range=1h&cache=on");
         let got = answer(asked.bearer_auth(key)).await;
         assert_eq!(got.body["receipt"]["sampled"].as_f64(), Some(share), "{got:?}");
     }
