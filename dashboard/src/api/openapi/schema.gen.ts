@@ -4562,8 +4562,10 @@ export interface components {
         LostFiles: {
             /** @description Up to about 1,000 files of each shard, the finest grain first. */
             data: components["schemas"]["MissingFile"][];
-            /** @description The shards that were searched. */
+            /** @description The shards that were searched completely. */
             shards: number[];
+            /** @description One reason for each shard of which some files could not be checked. */
+            unchecked: string[];
         };
         /** @description A time for which some windows of one width are missing. */
         LostWindows: {

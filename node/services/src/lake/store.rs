@@ -9,12 +9,14 @@
 //! 3. `audit` checks that it is still there, and puts it back from the cache if not.
 //! 4. `sweeps` deletes it once its shard has not referred to it for a while.
 //!
-//! All of them reach the store through `client`. Jobs that read many files use `read_ahead`.
+//! All of them reach the store through `client`. Jobs that read many files use `read_ahead`, and
+//! those that check many use `failures`.
 
 mod access;
 mod audit;
 #[cfg_attr(not(feature = "lake"), path = "store/without_client.rs")]
 mod client;
+mod failures;
 mod fence;
 mod peers;
 mod presence;
@@ -27,6 +29,7 @@ mod users;
 pub(super) use access::Access;
 pub use audit::StoreListing;
 pub use client::Store;
+pub(super) use failures::Failures;
 pub(super) use peers::StorePeers;
 pub(super) use presence::Presence;
 pub(super) use refusals::Refusals;

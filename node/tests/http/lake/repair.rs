@@ -173,3 +173,23 @@ async fn a_file_that_was_cut_short_is_found_without_an_audit() {
     let lost = node.get("/v1/lake/lost").await;
     assert_eq!(lost.body["data"][0]["grain"], "1h", "{lost:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_goes_on_beside_an_unreadable_file_and_does_not_give_it_up() {
+    let mut node = TestNode::start_with(roomy).await;
+    send(&node, 0, 60).await;
+    let store = move_to_store(&mut node).await;
+    lose(&mut node, "rollups_1d").await;
+    node.stop().await;
+    let mut all = files(store.path()).into_iter();
+    let events = all.find(|path| path.to_string_lossy().contains("/events/data/")).expect("a file");
+    // Nobody can open a socket, whoever runs the test.
+    let socket = store.path().join("socket");
+    std::os::unix::net::UnixListener::bind(&socket).expect("binds");
+    std::fs::rename(socket, events).expect("renames");
+    node.restart_with(|_| {}).await;
+    let (code, said) = repair(&node, &["--give-up", "--yes"]).await;
+    assert!(code == 1 && said.contains("could not be checked"), "{said}");
+    let lost = node.get("/v1/lake/lost").await;
+    assert!(lost.body["data"] == json!([]) && lost.body["unchecked"][0].is_string(), "{lost:?}");
+}

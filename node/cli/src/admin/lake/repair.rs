@@ -12,14 +12,14 @@ use tallymesh_protocol::time::Grain;
 use crate::admin::cluster::status;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::progress::{Progress, Unit};
-use crate::output::{Format, OutputArgs, Table, confirm, print_json};
+use crate::output::{Format, OutputArgs, Table, confirm, print_json, printable};
 
 const EXAMPLES: &str = "\
 A file is put back if a node has it in its cache. Hours are rebuilt from minutes, and days from
 hours. Minutes and raw events come back only from a backup or an older version of the object.
 Run `tallymesh audit` first to find objects that are damaged rather than missing.
 
-Exits with 1 if files are still lost.
+Exits with 1 if files are still lost, or could not be checked.
 
 Examples:
   List the lost files:
@@ -60,6 +60,21 @@ pub struct RepairArgs {
 struct Searched {
     shards: Vec<u16>,
     data: Vec<File>,
+    #[serde(default)]
+    unchecked: Vec<String>,
+}
+
+/// What all nodes have found.
+struct Found {
+    files: Vec<File>,
+    /// One reason for each shard of which some files could not be checked.
+    unchecked: Vec<String>,
+}
+
+impl Found {
+    fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.unchecked.is_empty()
+    }
 }
 
 #[derive(Deserialize, Serialize)]
@@ -94,7 +109,10 @@ struct Fleet {
 pub async fn run(args: RepairArgs) -> Result<(), CliError> {
     let fleet = Fleet::of(&args.server).await?;
     eprintln!("Looking for missing or damaged files.");
-    let mut files = fleet.search().await?;
+    let Found { mut files, unchecked } = fleet.search().await?;
+    for why in &unchecked {
+        eprintln!("Not all files could be checked in {}", printable(why));
+    }
     let lost = |files: &[File]| files.iter().filter(|file| file.outcome == LOST).count();
     if !args.dry_run {
         fleet.repair(&mut files, false).await;
@@ -114,6 +132,10 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
         true if args.dry_run => "run this again without --dry-run",
         true if args.give_up || lost(&files) == 0 => "run this again once the cause is gone",
         true => "put them back from a copy, or continue without them with --give-up",
+        false if !unchecked.is_empty() => {
+            let why = "some files could not be checked: run this again once the cause is gone";
+            return Err(CliError::Failed(why.to_owned()));
+        }
         // A search lists only so many.
         false if !files.is_empty() && !fleet.search().await?.is_empty() => "run this again",
         false => {
@@ -168,7 +190,7 @@ impl Fleet {
     }
 
     /// Returns the lost files, the finest grain first, because others are rebuilt from it.
-    async fn search(&self) -> Result<Vec<File>, CliError> {
+    async fn search(&self) -> Result<Found, CliError> {
         for _ in 1..SEARCH_ATTEMPTS {
             match self.search_once().await {
                 Err(CliError::Refused(problem)) if problem.code == ErrorCode::ShardUnavailable => {}
@@ -180,21 +202,22 @@ impl Fleet {
         self.search_once().await
     }
 
-    async fn search_once(&self) -> Result<Vec<File>, CliError> {
-        let (mut files, mut shards) = (Vec::new(), BTreeSet::new());
+    async fn search_once(&self) -> Result<Found, CliError> {
+        let (mut files, mut shards, mut unchecked) = (Vec::new(), BTreeSet::new(), Vec::new());
         for (leader, node) in self.nodes.iter().enumerate() {
             let response = node.send(node.request(Method::GET, "/v1/lake/lost")).await?;
             let found: Searched = node.json(response).await?;
             shards.extend(found.shards);
+            unchecked.extend(found.unchecked);
             let lost = |file| File { leader, outcome: LOST.to_owned(), ..file };
             files.extend(found.data.into_iter().map(lost));
         }
-        if shards.len() < self.shards {
+        if shards.len() + unchecked.len() < self.shards {
             let why = "some shards have no leader, or have just got another one: try again";
             return Err(CliError::Unknown(why.to_owned()));
         }
         files.sort_by_key(|file| file.grain);
-        Ok(files)
+        Ok(Found { files, unchecked })
     }
 
     /// Repairs the files that are lost, and notes their outcomes.

@@ -11,7 +11,7 @@ use tallymesh_storage::windows::KeptFile;
 use utoipa::ToSchema;
 
 use super::{look, unavailable};
-use crate::lake::store::Store;
+use crate::lake::store::{Failures, Store};
 use crate::lake::unreadable_files::{damaged_own_file, other_replicas};
 use crate::lake::{History, StoreListing, led};
 
@@ -23,10 +23,12 @@ const CHECKS_AT_ONCE: usize = 4;
 /// The lost files of the shards that a node leads.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub struct LostFiles {
-    /// The shards that were searched.
+    /// The shards that were searched completely.
     pub shards: Vec<u16>,
     /// Up to about 1,000 files of each shard, the finest grain first.
     pub data: Vec<MissingFile>,
+    /// One reason for each shard of which some files could not be checked.
+    pub unchecked: Vec<String>,
 }
 
 /// A file that is missing or damaged.
@@ -57,6 +59,7 @@ impl History {
             let all =
                 |state: &ShardState| state.kept_files().cloned().partition(|of| of.is_stored());
             let (stored, mut doubtful): (Vec<_>, Vec<_>) = look(router, shard, all).await?;
+            let failures = &Failures::default();
             if !stored.is_empty() {
                 let listed = listing.take(self.configured_store()?, router, shard, &stored).await;
                 let (listed, suspects) = (listed.map_err(unavailable)?, self.suspects.names());
@@ -67,7 +70,8 @@ impl History {
             doubtful.sort_by_key(|kept| (kept.file.is_raw(), kept.file.grain, kept.file.from_ms));
             let checks = Vec::from_iter(doubtful.iter().map(|kept| async move {
                 let file = &kept.file;
-                Ok::<_, Problem>(self.is_lost(router, shard, kept).await?.then(|| MissingFile {
+                let is_lost = self.is_found_lost(router, shard, kept, failures).await?;
+                Ok::<_, Problem>(is_lost.then(|| MissingFile {
                     file: file.name.clone(),
                     grain: (!file.is_raw()).then_some(file.grain),
                     from: Some(rfc3339(file.from_ms)),
@@ -88,7 +92,11 @@ impl History {
                 from: None,
                 to: None,
             }));
-            found.shards.push(shard.0);
+            match failures.first() {
+                Some(why) if failures.is_store_away() => return Err(unavailable(why)),
+                Some(why) => found.unchecked.push(format!("shard {shard}: {why}")),
+                None => found.shards.push(shard.0),
+            }
         }
         Ok(found)
     }
@@ -96,6 +104,24 @@ impl History {
     fn configured_store(&self) -> Result<&Store, Problem> {
         let why = "the store is not configured on this node: set `lake.url` as on the others";
         self.store.as_ref().ok_or_else(|| unavailable(why))
+    }
+
+    /// Like [`Self::is_lost`], but a file about which the store does not say is left to `failures`.
+    async fn is_found_lost(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        kept: &KeptFile,
+        failures: &Failures,
+    ) -> Result<bool, Problem> {
+        if !kept.is_stored() {
+            return self.is_lost(router, shard, kept).await;
+        }
+        let store = self.configured_store()?;
+        match failures.attempt(store, store.check(&kept.file)).await {
+            Some(checked) => self.is_lost_in_store(router, shard, kept, checked).await,
+            None => Ok(false),
+        }
     }
 
     /// Whether a file is missing or damaged in the store, or else in all replicas.
@@ -108,26 +134,39 @@ impl History {
         shard: ShardId,
         kept: &KeptFile,
     ) -> Result<bool, Problem> {
-        let intact = || {
-            self.suspects.remove(&kept.file.name);
-            Ok(false)
-        };
         if kept.is_stored() {
-            let checked = self.configured_store()?.check(&kept.file).await;
-            let Err(why) = checked.map_err(unavailable)? else { return intact() };
-            // A directory that is not mounted lacks all files.
-            if !self.sees_store(router).await.map_err(unavailable)? {
-                return Err(unavailable(self.presence.failure().unwrap_or(why)));
-            }
-        } else {
-            let Err(why) = self.whole_content(router, kept).await else { return intact() };
-            let connected = router.cluster().map(|cluster| cluster.connected()).unwrap_or_default();
-            if !other_replicas(router, shard).is_subset(&connected) {
-                return Err(unavailable(format!("{why}, and a node that may have it is away")));
-            }
-            if kept.is_excused() && is_current(router, shard, kept).await? {
-                return Err(unavailable(why));
-            }
+            let checked = self.configured_store()?.check(&kept.file).await.map_err(unavailable)?;
+            return self.is_lost_in_store(router, shard, kept, checked).await;
+        }
+        let Err(why) = self.whole_content(router, kept).await else {
+            self.suspects.remove(&kept.file.name);
+            return Ok(false);
+        };
+        let connected = router.cluster().map(|cluster| cluster.connected()).unwrap_or_default();
+        if !other_replicas(router, shard).is_subset(&connected) {
+            return Err(unavailable(format!("{why}, and a node that may have it is away")));
+        }
+        if kept.is_excused() && is_current(router, shard, kept).await? {
+            return Err(unavailable(why));
+        }
+        is_current(router, shard, kept).await
+    }
+
+    /// Whether a file is lost, given what [`Store::check`] has found.
+    async fn is_lost_in_store(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        kept: &KeptFile,
+        checked: Result<(), String>,
+    ) -> Result<bool, Problem> {
+        let Err(why) = checked else {
+            self.suspects.remove(&kept.file.name);
+            return Ok(false);
+        };
+        // A directory that is not mounted lacks all files.
+        if !self.sees_store(router).await.map_err(unavailable)? {
+            return Err(unavailable(self.presence.failure().unwrap_or(why)));
         }
         is_current(router, shard, kept).await
     }

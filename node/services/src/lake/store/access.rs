@@ -22,7 +22,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 const SIGN_AGAIN: Duration = Duration::from_secs(15);
 /// A name under which nothing is ever stored. A bucket checks the permission to list or delete
 /// before it looks for objects.
-const PROBE: &str = "_probe";
+pub(super) const PROBE: &str = "_probe";
 
 /// Why each kind of request failed when it was last tried.
 #[derive(Default)]

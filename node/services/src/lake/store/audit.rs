@@ -19,6 +19,7 @@ use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::windows::KeptFile;
 
 use super::client::Store;
+use super::failures::Failures;
 use super::read_ahead::at_once;
 use crate::lake::{History, led, look};
 
@@ -213,25 +214,18 @@ impl History {
         };
         stored.sort_unstable_by_key(|kept| std::cmp::Reverse(kept.file.to_ms));
         let (mut files, mut events, mut expected) = (0, 0, 0);
-        let (mut differences, mut silence) = (Differences::default(), None);
+        let (mut differences, failures) = (Differences::default(), &Failures::default());
         let mut budget = ReadBudget::default();
-        // After an error of the store no check begins, but those under way are still reported.
-        let has_failed = AtomicBool::new(false);
-        let turns =
-            (0..stored.len()).map_while(|at| (!has_failed.load(Ordering::Relaxed)).then_some(at));
-        let mut checks = futures::stream::iter(turns)
+        let mut checks = futures::stream::iter(0..stored.len())
             .map(|at| {
                 let file = &stored[at].file;
                 let is_read = budget.admits(file, period, listed.contains(&file.name));
                 async move {
-                    (
-                        file,
-                        if is_read {
-                            self.check_and_repair(store, router, file).await
-                        } else {
-                            Ok(None)
-                        },
-                    )
+                    if !is_read {
+                        return (file, Some(None));
+                    }
+                    let check = Box::pin(self.check_and_repair(store, router, file));
+                    (file, failures.attempt(store, check).await)
                 }
             })
             .buffered(at_once(&stored));
@@ -239,18 +233,11 @@ impl History {
             if should_stop.load(Ordering::Relaxed) {
                 return None;
             }
-            let is_right = match found {
-                Ok(None) => true,
-                Ok(Some(difference)) => {
-                    differences.push(difference);
-                    false
-                }
-                Err(why) => {
-                    has_failed.store(true, Ordering::Relaxed);
-                    silence.get_or_insert(why);
-                    continue;
-                }
-            };
+            let Some(difference) = found else { continue };
+            let is_right = difference.is_none();
+            if let Some(difference) = difference {
+                differences.push(difference);
+            }
             files += 1;
             if file.grain == Grain::Hour && !file.is_raw() {
                 (events, expected) =
@@ -260,7 +247,7 @@ impl History {
         drop(checks);
         let bytes = budget.bytes.iter().sum();
         let from = budget.read_from_ms.into_iter().flatten().max().map(rfc3339);
-        let layer = match silence {
+        let layer = match failures.first() {
             Some(why) => LayerAudit::unknown(Layer::Cold, why),
             None => LayerAudit {
                 from,

@@ -40,3 +40,35 @@ async fn one_listing_serves_all_shards_and_newer_files_are_read() {
     assert_eq!(lost(second, &mut StoreListing::default()).await.len(), 2, "the next audit");
     node.router.shutdown().await;
 }
+
+/// Asserts that an audit and a search both find just this lost file, and admit to being incomplete.
+async fn assert_partly_checked(node: &Node, missing: &str) {
+    let audit = node.audit(ShardId(0), UNREAD, &mut StoreListing::default()).await;
+    let CopyAudit { layers, differences } = audit.expect("a result");
+    let told = differences.told;
+    assert!(told.len() == 1 && told[0].what.contains(missing), "{told:?}");
+    assert_eq!((layers[0].compared, layers[0].unknown), (0, 1));
+    let found = Box::pin(node.history.lost_files(&node.router)).await.expect("searches");
+    assert!(found.data.len() == 1 && found.data[0].file == missing, "{found:?}");
+    assert_eq!((found.shards.len(), found.unchecked.len()), (0, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_files_are_not_lost_and_hide_no_lost_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(dir.path()).await;
+    let folder = dir.path().join(node.router.cluster_id());
+    std::fs::create_dir_all(folder.join("default/rollups_1d/data")).expect("creates");
+    std::fs::write(folder.join("_accepted"), "").expect("writes");
+    // Nobody can open a socket, whoever runs the test.
+    let socket = dir.path().join("socket");
+    std::os::unix::net::UnixListener::bind(&socket).expect("binds");
+    // More than are read at once.
+    for number in 10..28 {
+        let name = claim(&node, ShardId(0), number).await;
+        std::os::unix::fs::symlink(&socket, folder.join(name)).expect("links");
+    }
+    let missing = claim(&node, ShardId(0), 28).await;
+    assert_partly_checked(&node, &missing).await;
+    node.router.shutdown().await;
+}
