@@ -14,6 +14,7 @@
 pub mod copies;
 pub mod events;
 pub mod iceberg;
+pub mod listing;
 pub mod open;
 pub mod orphans;
 mod pages;

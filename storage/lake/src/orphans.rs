@@ -87,6 +87,11 @@ impl Orphans {
         Self { since_ms: all.into_iter().take(ORPHANS_MAX).collect(), spared }
     }
 
+    /// The files that wait to be deleted.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.since_ms.keys()
+    }
+
     /// The files that have been orphans for `grace_ms`, oldest first.
     pub fn due(&self, now_ms: i64, grace_ms: i64) -> Vec<String> {
         let is_due = |since_ms: i64| now_ms.saturating_sub(since_ms) >= grace_ms;

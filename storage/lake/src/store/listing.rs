@@ -7,7 +7,8 @@ use object_store::ObjectMeta;
 use object_store::path::Path;
 use tallymesh_protocol::hash::ShardId;
 
-use super::{Lake, LakeError};
+use super::{Lake, LakeError, SIGNED};
+use crate::listing::{Listing, shard_of};
 
 impl Lake {
     /// Names of up to `names_max` files of each shard, current or not. Those that are not wanted do
@@ -22,8 +23,60 @@ impl Lake {
         is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
         names_max: usize,
     ) -> Result<BTreeMap<ShardId, Vec<String>>, LakeError> {
-        let mut found = BTreeMap::<ShardId, Vec<String>>::new();
-        let mut listing = std::pin::pin!(without_loops(self.store.list(Some(&self.prefix))));
+        let mut found = BTreeMap::new();
+        self.list_into(&mut found, &self.prefix, is_wanted, names_max).await?;
+        Ok(found)
+    }
+
+    /// Like [`Self::list_where`], if all wanted files belong to the tables with these folders. The
+    /// client cannot skip an entry that it fails on, so then each table is listed by itself.
+    ///
+    /// # Errors
+    /// Errors of the store as a whole.
+    pub async fn list_tables(
+        &self,
+        tables: &BTreeSet<String>,
+        is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
+        names_max: usize,
+    ) -> Result<Listing, LakeError> {
+        let mut found = Listing::default();
+        let error = match self.list_where(is_wanted, names_max).await {
+            Ok(names) => return Ok(Listing { names, ..found }),
+            Err(error) => error,
+        };
+        if !self.is_about_entry(&error).await {
+            return Err(error);
+        }
+        for table in tables {
+            let folder = self.path(&format!("{table}/data"));
+            let listed = self.list_into(&mut found.names, &folder, is_wanted, names_max).await;
+            if let Err(error) = listed {
+                if !self.is_about_entry(&error).await {
+                    return Err(error);
+                }
+                found.unlisted.insert(table.clone(), error.to_string());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether a listing has failed at an odd name or an unreadable directory, in a working store.
+    async fn is_about_entry(&self, error: &LakeError) -> bool {
+        match error {
+            LakeError::Store { source: object_store::Error::InvalidPath { .. }, .. } => true,
+            LakeError::Store { .. } => !self.is_bucket() && self.has(SIGNED).await.is_ok(),
+            _ => false,
+        }
+    }
+
+    async fn list_into(
+        &self,
+        found: &mut BTreeMap<ShardId, Vec<String>>,
+        folder: &Path,
+        is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
+        names_max: usize,
+    ) -> Result<(), LakeError> {
+        let mut listing = std::pin::pin!(without_loops(self.store.list(Some(folder))));
         while let Some(object) = self.call(listing.try_next()).await? {
             let name = object.location.as_ref().strip_prefix(self.prefix.as_ref());
             if let Some(name) = name.map(|name| name.trim_start_matches('/'))
@@ -36,7 +89,7 @@ impl Lake {
                 }
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Names of all objects in a folder, however many. A store or proxy that drops continuation
@@ -84,16 +137,34 @@ pub(super) fn without_loops(
     })
 }
 
-/// The shard that wrote a file, if that is a history file.
-pub(super) fn shard_of(file_name: &str) -> Option<ShardId> {
-    let (number, _) = file_name.strip_suffix(".parquet")?.split_once('-')?;
-    // What is listed may be deleted, and `01` is no name that a shard gives.
-    number.parse().ok().filter(|shard: &u16| shard.to_string() == number).map(ShardId)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+    use std::path::PathBuf;
+    use std::sync::Arc;
+
+    use tallymesh_storage::disk::RealDisk;
+
     use super::*;
+
+    #[tokio::test]
+    async fn tables_are_listed_one_by_one_only_in_a_store_that_works() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (url, disk) = (dir.path().display().to_string(), Arc::new(RealDisk));
+        let lake = Lake::open(&url, [], "cluster", disk, PathBuf::new(), 0).expect("opens");
+        let (name, folder) = ("b/events/data/0-1.parquet", dir.path().join("cluster"));
+        lake.write(name, Vec::new().into()).await.expect("writes");
+        let tables = BTreeSet::from(["a/events", "b/events", "c/events"].map(str::to_owned));
+        // Nobody can follow a link to itself, whoever runs the test.
+        symlink("a", folder.join("a")).expect("links");
+        let found = lake.list_tables(&tables, &|_, _, _| true, 9).await.expect("lists");
+        assert_eq!(found.names[&ShardId(0)], [name]);
+        assert_eq!(Vec::from_iter(found.unlisted.into_keys()), ["a/events"]);
+
+        std::fs::remove_dir_all(&folder).expect("removes");
+        symlink("cluster", folder).expect("links");
+        lake.list_tables(&tables, &|_, _, _| true, 9).await.expect_err("the store is away");
+    }
 
     #[tokio::test]
     async fn a_listing_that_repeats_itself_fails() {

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use tokio::task::spawn_blocking;
 
-use super::listing::shard_of;
 use super::{Lake, LakeError};
+use crate::listing::shard_of;
 
 /// Until then, a node may still be writing the file.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);

@@ -64,7 +64,9 @@ impl History {
                 let listed = listing.take(self.configured_store()?, router, shard, &stored).await;
                 let (listed, suspects) = (listed.map_err(unavailable)?, self.suspects.names());
                 doubtful.extend(stored.into_iter().filter(|kept| {
-                    !listed.contains(&kept.file.name) || suspects.contains(&kept.file.name)
+                    let name = &kept.file.name;
+                    suspects.contains(name)
+                        || listed.has(name).map_err(|why| failures.note(why)) == Ok(false)
                 }));
             }
             doubtful.sort_by_key(|kept| (kept.file.is_raw(), kept.file.grain, kept.file.from_ms));

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::is_whole;
+use tallymesh_lake::listing::{Listing, table_of};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
@@ -65,7 +66,23 @@ impl ReadBudget {
 /// The files of each shard that were found in the store, with the right size. Shards share their
 /// folders, so a listing goes through the whole store, and one has to serve all shards of an audit.
 #[derive(Default)]
-pub struct StoreListing(BTreeMap<ShardId, Vec<String>>);
+pub struct StoreListing(Listing);
+
+/// One shard's part of a [`StoreListing`].
+pub(in crate::lake) struct ShardListing<'a> {
+    names: BTreeSet<String>,
+    whole: &'a Listing,
+}
+
+impl ShardListing<'_> {
+    /// Whether a file was found. An error means that its table could not be listed.
+    pub fn has(&self, name: &str) -> Result<bool, String> {
+        if self.names.contains(name) {
+            return Ok(true);
+        }
+        self.whole.doubt_about(name).cloned().map_or(Ok(false), Err)
+    }
+}
 
 impl StoreListing {
     /// Takes the names of a shard, whose log has the files `stored`. If they are not here, the
@@ -76,8 +93,8 @@ impl StoreListing {
         router: &ShardRouter,
         shard: ShardId,
         stored: &[Arc<KeptFile>],
-    ) -> Result<BTreeSet<String>, String> {
-        if !self.0.contains_key(&shard) {
+    ) -> Result<ShardListing<'_>, String> {
+        if !self.0.names.contains_key(&shard) {
             let mut wanted = BTreeMap::from([(shard, stored.to_vec())]);
             for other in led(router).into_iter().filter(|other| *other != shard) {
                 wanted.extend(stored_files(router, other).await.map(|files| (other, files)));
@@ -85,12 +102,15 @@ impl StoreListing {
             let files = wanted.values().flatten().map(|kept| (&*kept.file.name, kept.file.bytes));
             let sizes = BTreeMap::from_iter(files);
             let is_there = |_, name: &str, bytes| sizes.get(name) == Some(&bytes);
-            self.0 = store.list_where(&is_there, sizes.len()).await?;
+            let tables: BTreeSet<String> =
+                sizes.keys().copied().filter_map(table_of).map(str::to_owned).collect();
+            self.0 = store.list_tables(&tables, &is_there, sizes.len()).await?;
             for shard in wanted.into_keys() {
-                self.0.entry(shard).or_default();
+                self.0.names.entry(shard).or_default();
             }
         }
-        Ok(self.0.remove(&shard).into_iter().flatten().collect())
+        let names = self.0.names.remove(&shard).into_iter().flatten().collect();
+        Ok(ShardListing { names, whole: &self.0 })
     }
 }
 
@@ -219,7 +239,12 @@ impl History {
         let mut checks = futures::stream::iter(0..stored.len())
             .map(|at| {
                 let file = &stored[at].file;
-                let is_read = budget.admits(file, period, listed.contains(&file.name));
+                let is_listed = listed.has(&file.name);
+                // A table that cannot be listed may be far too large to read instead.
+                let is_read = budget.admits(file, period, is_listed != Ok(false));
+                if !is_read && let Err(why) = is_listed {
+                    failures.note(why);
+                }
                 async move {
                     if !is_read {
                         return (file, Some(None));

@@ -1,10 +1,11 @@
 //! The store for history, a directory or a bucket, as configured.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tallymesh_lake::listing::Listing;
 use tallymesh_lake::store::{Lake, LakeError};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
@@ -141,6 +142,15 @@ impl Store {
         names_max: usize,
     ) -> Result<BTreeMap<ShardId, Vec<String>>, String> {
         self.0.list_where(is_wanted, names_max).await.map_err(|error| error.to_string())
+    }
+
+    pub async fn list_tables(
+        &self,
+        tables: &BTreeSet<String>,
+        is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
+        names_max: usize,
+    ) -> Result<Listing, String> {
+        self.0.list_tables(tables, is_wanted, names_max).await.map_err(|error| error.to_string())
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), String> {

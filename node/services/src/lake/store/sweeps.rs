@@ -1,13 +1,14 @@
 //! Deletes orphans: files in the store that their shard no longer refers to.
 //! [`tallymesh_lake::orphans`] decides when. A node runs one sweep at a time.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
+use tallymesh_lake::listing::{Listing, table_of};
 use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS, Undeleted};
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_protocol::tenant::Tenant;
@@ -44,8 +45,8 @@ pub struct Sweeps {
     undeleted: Mutex<Undeleted>,
     /// Has a clone for each backup or replay that is reading files.
     readers: Arc<()>,
-    /// When and why the last listing failed. One foreign object with an odd name is enough for
-    /// that, while all other requests work.
+    /// When and why the last listing failed, if only for one table. One foreign object with an odd
+    /// name among its files is enough for that, while all other requests work.
     listing_failure: Mutex<Option<(Instant, String)>>,
     /// Why the last sweep of the cache failed.
     cache_failure: Mutex<Option<String>>,
@@ -118,7 +119,7 @@ impl Named {
 }
 
 /// The folders that shards write to. People put their own files beside those, and copies of them.
-struct TableFolders(HashSet<String>);
+struct TableFolders(BTreeSet<String>);
 
 impl TableFolders {
     fn of(router: &ShardRouter) -> Self {
@@ -133,7 +134,7 @@ impl TableFolders {
     }
 
     fn has(&self, name: &str) -> bool {
-        name.split_once("/data/").is_some_and(|(folder, _)| self.0.contains(folder))
+        table_of(name).is_some_and(|folder| self.0.contains(folder))
     }
 
     /// All folders in which a crash may leave an unfinished file.
@@ -310,30 +311,33 @@ impl History {
         if seen.is_empty() {
             return Ok(());
         }
-        let mut folders = TableFolders::of(router);
+        let folders = TableFolders::of(router);
+        let mut all_folders = TableFolders(folders.0.clone());
+        for (named, _) in seen.values() {
+            all_folders.0.extend(named.folders.0.iter().cloned());
+        }
         let is_orphan = |shard: ShardId, name: &str, _| {
             seen.get(&shard).is_some_and(|(named, _)| named.is_orphan(name, &folders))
         };
-        let found = store.list_where(&is_orphan, ORPHANS_MAX).await;
-        let failure = found.as_ref().err().map(|why| (Instant::now(), why.clone()));
-        *self.sweeps.listing_failure.lock() = failure;
-        let mut found = found?;
-        let mut outcome = Ok(());
+        let listing = store.list_tables(&all_folders.0, &is_orphan, ORPHANS_MAX).await;
+        let failure = match &listing {
+            Ok(listing) => listing.unlisted.values().next().cloned(),
+            Err(why) => Some(why.clone()),
+        };
+        *self.sweeps.listing_failure.lock() = failure.clone().map(|why| (Instant::now(), why));
+        let mut listing = listing?;
+        let mut outcome = failure.map_or(Ok(()), Err);
         for (&shard, &(_, is_current)) in &seen {
-            let found = found.remove(&shard).unwrap_or_default();
             let recorded =
-                self.record_orphans(store, router, shard, found, is_current, now_ms).await;
+                self.record_orphans(store, router, shard, &mut listing, is_current, now_ms).await;
             // One list that cannot be read or written must not keep the others.
             outcome = outcome.and(recorded);
-        }
-        for (named, _) in seen.into_values() {
-            folders.0.extend(named.folders.0);
         }
         // After a loss, even an unfinished upload may be the last copy.
         let has_loss = router.agreed().losses().keys().next().is_some();
         if !has_loss
             && router.has_current_settings()
-            && let Err(why) = store.delete_staged(folders.written()).await
+            && let Err(why) = store.delete_staged(all_folders.written()).await
         {
             *self.sweeps.listing_failure.lock() = Some((Instant::now(), why));
         }
@@ -347,7 +351,7 @@ impl History {
         store: &Store,
         router: &ShardRouter,
         shard: ShardId,
-        mut found: Vec<String>,
+        listing: &mut Listing,
         is_current: bool,
         listed_ms: i64,
     ) -> Result<(), String> {
@@ -355,6 +359,12 @@ impl History {
         // Read the shard's file names again, so that files added in between are never deleted.
         let Some(named) = look(router, shard, Named::of).await else { return Ok(()) };
         let loss = router.agreed().losses().latest_of(shard);
+        let mut found = listing.names.remove(&shard).unwrap_or_default();
+        let is_complete = listing.unlisted.is_empty();
+        // The first list after a loss has to name all files that must be spared.
+        if before.predates(loss) && !is_complete {
+            return Ok(());
+        }
         if before.predates(loss) && found.len() >= ORPHANS_MAX {
             tracing::warn!(
                 %shard,
@@ -363,10 +373,11 @@ impl History {
             );
             return Ok(());
         }
+        found.extend(before.names().filter(|name| listing.doubt_about(name).is_some()).cloned());
         found.retain(|name| !named.has(name));
         let orphans = before.after_sweep(found, loss, listed_ms);
         self.sweeps.undeleted.lock().keep_listed(shard, &orphans);
-        if is_current {
+        if is_current && is_complete {
             self.disk_budget.note_orphans(shard, listed_ms, &orphans);
         }
         let is_saved = orphans == before && !self.sweeps.unsaved.lock().contains_key(&shard);

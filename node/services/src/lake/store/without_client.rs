@@ -1,11 +1,12 @@
 //! Replaces the store in builds without the feature `lake`. History files are then stored only next
 //! to the shards, and the configuration refuses `lake.url`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tallymesh_lake::listing::Listing;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_replica::local::Unread;
@@ -82,6 +83,15 @@ impl Store {
         _: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
         _: usize,
     ) -> Result<BTreeMap<ShardId, Vec<String>>, String> {
+        match *self {}
+    }
+
+    pub async fn list_tables(
+        &self,
+        _: &BTreeSet<String>,
+        _: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
+        _: usize,
+    ) -> Result<Listing, String> {
         match *self {}
     }
 

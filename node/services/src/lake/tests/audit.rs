@@ -72,3 +72,19 @@ async fn unreadable_files_are_not_lost_and_hide_no_lost_one() {
     assert_partly_checked(&node, &missing).await;
     node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_cannot_be_listed_is_unchecked_and_hides_no_other() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(dir.path()).await;
+    node.store_events(0..1).await;
+    let folder = dir.path().join(node.router.cluster_id());
+    std::fs::write(folder.join("_accepted"), "").expect("writes");
+    let events = folder.join("default/events/data");
+    std::fs::remove_dir_all(&events).expect("removes");
+    std::fs::create_dir(&events).expect("creates");
+    std::fs::write(events.join("Icon\r"), "").expect("writes");
+    let missing = claim(&node, ShardId(0), 1).await;
+    assert_partly_checked(&node, &missing).await;
+    node.router.shutdown().await;
+}

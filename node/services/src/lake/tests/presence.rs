@@ -185,7 +185,9 @@ async fn a_node_may_leave_only_once_the_others_see_its_directory() {
 async fn a_foreign_file_that_ends_listings_is_a_warning_until_it_is_removed() {
     let mounted = Mounted::start().await;
     let Node { history, router, .. } = &mounted.node;
-    let foreign = mounted.plant("exports/a\u{1}.csv");
+    // Outside the tables, such a name does no harm.
+    mounted.plant("Icon\r");
+    let foreign = mounted.plant("default/events/data/exports/a\u{1}.csv");
     history.sweep(router, SHARD, 0).await.expect_err("the client refuses that name");
     let warning = history.warnings("").concat();
     assert!(warning.contains("exports/a") && warning.contains("rename"), "{warning}");

@@ -125,3 +125,23 @@ async fn orphans_of_a_tenant_that_only_the_shard_knows_are_deleted() {
     assert_eq!(files.map(|path| path.exists()), [false, true, true]);
     node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_cannot_be_listed_keeps_its_known_orphans_and_hides_no_others() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (history, router) = (&node.history, &node.router);
+    let folder = store.path().join(router.cluster_id()).join("default");
+    plant_old(&folder.join("events/data/0-1.parquet"));
+    assert_eq!(history.sweep(router, SHARD, 0).await, Ok(0));
+
+    let (events, away) = (folder.join("events"), store.path().join("away"));
+    fs::rename(&events, &away).expect("renames");
+    symlink("events", &events).expect("links");
+    plant_old(&folder.join("rollups_1d/data/0-2.parquet"));
+    history.sweep(router, SHARD, 0).await.expect_err("the link leads to itself");
+    fs::remove_file(&events).expect("removes");
+    fs::rename(away, events).expect("renames");
+    assert_eq!(history.sweep(router, SHARD, GRACE_MS).await, Ok(2));
+    router.shutdown().await;
+}
