@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tallymesh_lake::listing::{Listing, table_of};
+use tallymesh_lake::listing::{Listing, shard_of, table_of};
 use tallymesh_lake::orphans::{GRACE_MS, ORPHANS_MAX, Orphans, Rounds, SHORT_GRACE_MS, Undeleted};
 use tallymesh_protocol::hash::{ShardId, text_hash};
 use tallymesh_protocol::tenant::Tenant;
@@ -16,6 +16,7 @@ use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
 
 use super::client::Store;
+use super::failures::Failures;
 use crate::config::tables::{TABLES, TableName};
 use crate::lake::disk_budget::has_evicted;
 use crate::lake::{History, all_tables, led, look};
@@ -228,26 +229,47 @@ impl History {
     async fn sweep_cache(&self, router: &ShardRouter) -> Result<(), String> {
         let Some(store) = &self.store else { return Ok(()) };
         let mut unused = store.cached();
+        let mut outcome = Ok(());
         // A file that a shard refers to stays even if the store has lost it: it can be put back.
         for status in router.status() {
+            let shard = ShardId(status.shard);
             if status.stopped.is_some() {
-                return Err(format!("shard {} has stopped", status.shard));
-            }
-            if let Some(named) = router.local().glance(ShardId(status.shard), Named::of) {
+                // It may refer to any of its files.
+                unused.retain(|name| name.rsplit('/').next().and_then(shard_of) != Some(shard));
+                outcome = outcome.and(Err(format!("shard {shard} has stopped")));
+            } else if let Some(named) = router.local().glance(shard, Named::of) {
                 unused.retain(|name| !named.has(name));
             }
         }
-        if unused.is_empty() || !self.sees_store(router).await? {
-            return store.delete_leftovers();
+        let forget = |name: String| {
+            self.open.forget(&name);
+            self.open_events.forget(&name);
+            store.forget_kept(&name);
+        };
+        let checked = self.for_each_deleted(store, router, unused, forget).await;
+        let deleted = store.delete_leftovers();
+        outcome.and(checked).and(deleted)
+    }
+
+    /// Calls `forget` for each file that the store no longer has. Fails if some were not checked.
+    pub(in crate::lake) async fn for_each_deleted(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+        names: Vec<String>,
+        mut forget: impl FnMut(String),
+    ) -> Result<(), String> {
+        if names.is_empty() || !self.sees_store(router).await? {
+            return Ok(());
         }
-        for name in unused {
-            if !store.has(&name).await? {
-                self.open.forget(&name);
-                self.open_events.forget(&name);
-                store.forget_kept(&name);
+        let failures = Failures::default();
+        for name in names {
+            let is_there = failures.attempt(store, store.has(&name)).await;
+            if is_there == Some(false) {
+                forget(name);
             }
         }
-        store.delete_leftovers()
+        failures.first().map_or(Ok(()), Err)
     }
 
     /// Returns the files that were deleted. Failures are only a warning: a store that locks

@@ -145,3 +145,20 @@ async fn a_table_that_cannot_be_listed_keeps_its_known_orphans_and_hides_no_othe
     assert_eq!(history.sweep(router, SHARD, GRACE_MS).await, Ok(2));
     router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sweep_of_the_cache_passes_over_a_file_that_the_store_fails_on() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(dir.path()).await;
+    let folder = dir.path().join(node.router.cluster_id());
+    plant_old(&folder.join("kept"));
+    symlink("failing", folder.join("failing")).expect("links");
+    let store = node.history.store.as_ref().expect("a store");
+    let names = Vec::from(["failing", "kept", "deleted"].map(str::to_owned));
+    let mut forgotten = Vec::new();
+    let forget = |name: String| forgotten.push(name);
+    let checked = node.history.for_each_deleted(store, &node.router, names, forget).await;
+    checked.expect_err("the link leads to itself");
+    assert_eq!(forgotten, ["deleted"]);
+    node.router.shutdown().await;
+}
