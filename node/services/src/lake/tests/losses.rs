@@ -59,6 +59,14 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
     assert_eq!(other.history.sees_store(&other.router).await, Ok(false), "it was left behind");
     assert!(other.history.check_fence().is_err() && history.check_fence().is_ok());
 
+    // A listing that misses the file must not decide what is spared.
+    let (table, away) = (folder.join("default/rollups_1d"), store.path().join("away"));
+    std::fs::rename(&table, &away).expect("moves");
+    std::os::unix::fs::symlink("rollups_1d", &table).expect("links");
+    until("a partial listing", async || history.sweep(router, shard, 0).await.is_err()).await;
+    std::fs::remove_file(&table).expect("removes");
+    std::fs::rename(away, table).expect("moves back");
+
     let sweep = async || {
         for (now_ms, shard) in [(0, 1), (0, 0), (DAY_MS, 1), (DAY_MS, 0)] {
             history.sweep(router, ShardId(shard), now_ms).await.expect("answers");
