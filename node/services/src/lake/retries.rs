@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS};
 use tallymesh_replica::local::Unread;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
@@ -24,6 +24,9 @@ const FIRST_PAUSE_MS: i64 = 10_000;
 const ARCHIVED_PAUSE_MS: i64 = HOUR_MS;
 /// For how long a stored file is postponed. If it is archived or lost, it stays so for long.
 const STORED_PAUSE_MS: i64 = 6 * HOUR_MS;
+/// While files keep failing, one postponed file is released in this time. A quiet shard makes
+/// several attempts meanwhile.
+const RELEASE_EVERY_MS: i64 = MINUTE_MS;
 /// Changes of storage class pause for so many times as long as a failed one took, because no new
 /// file of its shard is uploaded meanwhile.
 const CLASS_PAUSE_FACTOR: i64 = 30;
@@ -46,33 +49,79 @@ struct Failure {
     why: String,
 }
 
-/// Files that are passed over, so that others do not wait for them. By name.
+/// Postponed files, by name.
 #[derive(Default)]
-pub struct Postponed(Mutex<BTreeMap<String, Failure>>);
+struct Queue {
+    files: BTreeMap<String, Failure>,
+    /// Lasts while the latest failure is recent.
+    failing: Pause,
+    /// No file is released while this lasts.
+    hold: Pause,
+}
+
+impl Queue {
+    fn add(&mut self, name: String, failure: Failure) {
+        self.failing = Pause { length_ms: RECHECK_MS, ..failure.pause };
+        self.files.insert(name, failure);
+    }
+
+    /// Releases files whose pause is over: one at a time while files keep failing. Work goes to the
+    /// first file that is due, so with enough failing ones it would never reach the others.
+    fn release(&mut self, now_ms: i64) {
+        if self.hold.lasts(now_ms) {
+            return;
+        }
+        if !self.failing.lasts(now_ms) {
+            self.files.retain(|_, failure| failure.pause.lasts(now_ms));
+            return;
+        }
+        let due = self.files.iter().filter(|(_, failure)| !failure.pause.lasts(now_ms));
+        let oldest = due.min_by_key(|(_, failure)| failure.pause.from_ms);
+        if let Some(name) = oldest.map(|(name, _)| name.clone()) {
+            self.files.remove(&name);
+            self.hold = Pause { from_ms: now_ms, length_ms: RELEASE_EVERY_MS };
+        }
+    }
+}
+
+/// Files that are passed over, so that others do not wait for them.
+#[derive(Default)]
+pub struct Postponed {
+    /// Kept apart, so that they do not queue behind thousands of archived files.
+    local: Mutex<Queue>,
+    stored: Mutex<Queue>,
+}
 
 impl Postponed {
     pub fn names(&self, now_ms: i64) -> BTreeSet<String> {
-        let mut postponed = self.0.lock();
-        postponed.retain(|_, failure| failure.pause.lasts(now_ms));
-        postponed.keys().cloned().collect()
+        let (mut local, mut stored) = (self.local.lock(), self.stored.lock());
+        local.release(now_ms);
+        stored.release(now_ms);
+        local.files.keys().chain(stored.files.keys()).cloned().collect()
     }
 
     /// Postpones a file. In an outage of the store, that is for as long as this has lasted so far.
     pub fn add(&self, kept: &KeptFile, why: String, outage_ms: Option<i64>, now_ms: i64) {
-        let longest_ms = if kept.is_stored() { STORED_PAUSE_MS } else { RECHECK_MS };
+        let (queue, longest_ms) = if kept.is_stored() {
+            (&self.stored, STORED_PAUSE_MS)
+        } else {
+            (&self.local, RECHECK_MS)
+        };
         let length_ms = outage_ms.map_or(longest_ms, |ms| ms.clamp(RECHECK_MS, longest_ms));
         let failure = Failure { pause: Pause { from_ms: now_ms, length_ms }, why };
-        self.0.lock().insert(kept.file.name.clone(), failure);
+        queue.lock().add(kept.file.name.clone(), failure);
     }
 
     pub fn remove(&self, name: &str) {
-        self.0.lock().remove(name);
+        self.local.lock().files.remove(name);
+        self.stored.lock().files.remove(name);
     }
 
     /// What `/health` says about these files.
     pub fn warning(&self, what: &str) -> Option<String> {
-        let postponed = self.0.lock();
-        let (files, first) = (postponed.len(), &postponed.values().next()?.why);
+        let (local, stored) = (self.local.lock(), self.stored.lock());
+        let failures = || local.files.values().chain(stored.files.values());
+        let (files, first) = (failures().count(), &failures().next()?.why);
         Some(format!(
             "{files} history files {what}, and are tried again later; the first of them: {first}"
         ))
@@ -95,6 +144,9 @@ impl UploadRetries {
             (took.as_millis() as i64 * CLASS_PAUSE_FACTOR, self.classes.lock());
         if kept.is_stored() && !pause.lasts(began_ms + length_ms) {
             *pause = Pause { from_ms: began_ms, length_ms };
+            // A file that was released during this pause would take the next attempt.
+            self.postponed.stored.lock().hold =
+                Pause { from_ms: began_ms, length_ms: length_ms + RELEASE_EVERY_MS };
         }
     }
 
@@ -171,5 +223,27 @@ impl Urgent {
                  rows, but open tables are not updated until the files are rewritten, and {why}"
             )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_failing_files_take_turns_and_are_all_released_once_failures_end() {
+        let (mut queue, mut attempts) = (Queue::default(), [0; 100]);
+        let end_ms = 3 * HOUR_MS;
+        for now_ms in (0..end_ms).step_by(10_000) {
+            queue.release(now_ms);
+            let first = (0..attempts.len()).find(|at| !queue.files.contains_key(&at.to_string()));
+            let Some(at) = first else { continue };
+            attempts[at] += 1;
+            let pause = Pause { from_ms: now_ms, length_ms: RECHECK_MS };
+            queue.add(at.to_string(), Failure { pause, why: String::new() });
+        }
+        assert!(attempts.iter().all(|count| (2..=4).contains(count)), "{attempts:?}");
+        queue.release(end_ms + RECHECK_MS);
+        assert!(queue.files.is_empty());
     }
 }
