@@ -136,6 +136,8 @@ pub enum Compared {
     },
     /// ClickHouse cannot answer a query about this much data.
     TooMuch(String),
+    /// ClickHouse answered with another error, which may concern only this range.
+    Refused(String),
     Failed(String),
 }
 
@@ -188,7 +190,7 @@ pub struct Status {
     pub compared_ms: Option<i64>,
     /// Number of time ranges that the current comparison still has to check.
     pub compare_left: usize,
-    /// Set if the comparison is overdue. Contains the reason, as far as it is known.
+    /// Set if the comparison is overdue or skips a range. Contains the reason, if it is known.
     pub overdue: Option<String>,
 }
 

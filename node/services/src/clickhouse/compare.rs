@@ -86,7 +86,11 @@ impl Export {
             Err(failure) if failure.is_too_much() => Compared::TooMuch(failure.text),
             Err(failure) => {
                 self.forget_after(&failure).await;
-                Compared::Failed(failure.text)
+                if failure.code.is_some() {
+                    Compared::Refused(failure.text)
+                } else {
+                    Compared::Failed(failure.text)
+                }
             }
         }
     }

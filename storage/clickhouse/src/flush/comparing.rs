@@ -41,6 +41,7 @@ impl Flusher {
                 differing.into_iter().for_each(|differing| self.repair(&differing, now_ms));
             }
             Compared::TooMuch(why) => self.rounds.too_much(why, self.retry_at(now_ms)),
+            Compared::Refused(why) => self.rounds.refused(why, self.retry_at(now_ms)),
             Compared::Failed(why) => self.rounds.failed(why, self.retry_at(now_ms)),
         }
     }
@@ -125,16 +126,23 @@ impl Flusher {
     }
 
     fn end_round(&mut self, now_ms: i64) {
+        if !self.rounds.has_skipped {
+            self.rounds.skipped = None;
+        }
         for shard in self.shards.values_mut().filter(|shard| shard.is_in_round) {
             shard.is_in_round = false;
-            if std::mem::take(&mut shard.has_round_skipped) {
+            let has_skipped = std::mem::take(&mut shard.has_round_skipped);
+            if !has_skipped {
+                shard.skipped = None;
+            }
+            if has_skipped || self.rounds.has_skipped {
                 shard.incomplete_rounds += 1;
                 let pause_ms = Backoff::UNREADABLE.pause_ms(shard.incomplete_rounds);
                 shard.compare_ms =
                     now_ms.saturating_add(pause_ms.min(self.options.compare_every_ms));
                 continue;
             }
-            (shard.skipped, shard.incomplete_rounds) = (None, 0);
+            shard.incomplete_rounds = 0;
             // If more changes may have been missed during the comparison, compare again soon.
             shard.compare_ms = now_ms.saturating_add(if shard.makes_sure {
                 self.options.compare_every_ms
@@ -154,7 +162,9 @@ impl Flusher {
             return;
         };
         (status.compared_ms, status.compare_left) = (Some(compared_ms), self.rounds.left());
-        if now_ms.saturating_sub(compared_ms)
+        if let Some(skipped) = &self.rounds.skipped {
+            status.overdue = Some(skipped.clone());
+        } else if now_ms.saturating_sub(compared_ms)
             > self.options.compare_every_ms.saturating_mul(OVERDUE_TIMES)
         {
             status.overdue = Some(

@@ -2,13 +2,13 @@
 //! the shards, one month of one grain at a time, newest first. If a range is too large for
 //! ClickHouse, shorter ranges are used from then on. An interrupted round resumes where it stopped.
 //! A month without differences is skipped in the next round, unless its files in ClickHouse have
-//! changed.
+//! changed. A range that ClickHouse keeps refusing is left to the next round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
+use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, rfc3339};
 
 use super::MetricHour;
 use crate::compare::Stretch;
@@ -16,6 +16,8 @@ use crate::compare::Stretch;
 /// Maximum number of written hours that are remembered during a comparison. Beyond it, every hour
 /// counts as written.
 const WRITTEN_MAX: usize = 65_536;
+/// After this many refusals in a row, each refused range is skipped, until one can be compared.
+pub(super) const REFUSALS_MAX: u32 = 3;
 
 /// A month of one grain that has windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,12 @@ pub(super) struct Rounds {
     pub retry_ms: i64,
     /// Why the last attempt failed.
     pub failure: Option<String>,
+    /// Number of refusals since a range was last compared.
+    refusals: u32,
+    /// Which range was last skipped, and why. It stays until a round has skipped none.
+    pub skipped: Option<String>,
+    /// Whether that happened in the current round.
+    pub has_skipped: bool,
     /// Months without differences, by grain and start. Nothing has been written to them since.
     unchanged: BTreeMap<(Grain, i64), UnchangedMonth>,
     /// Maximum length of a range that is compared at once, by grain. A month if there is no entry.
@@ -64,6 +72,7 @@ impl Rounds {
     /// Starts a round for these shards.
     pub fn begin(&mut self, mut months: Vec<Month>, shards: &BTreeSet<ShardId>) {
         self.end();
+        self.has_skipped = false;
         // Hours are compared first, because writing them also repairs their minutes and days.
         months.sort_by_key(|Month { stretch, .. }| (stretch.from_ms, stretch.grain == Grain::Hour));
         let mut left = Vec::new();
@@ -120,7 +129,7 @@ impl Rounds {
 
     /// Records that the range was compared up to `rest_ms`, or completely if that is `None`.
     pub fn compared(&mut self, rest_ms: Option<i64>) {
-        (self.failure, self.retry_ms) = (None, i64::MIN);
+        (self.failure, self.retry_ms, self.refusals) = (None, i64::MIN, 0);
         let Some(left) = &mut self.left else { return };
         if let (Some(stretch), Some(rest_ms)) = (left.pop(), rest_ms)
             && rest_ms < stretch.to_ms
@@ -129,7 +138,7 @@ impl Rounds {
         }
     }
 
-    /// Handles a range that was too large for ClickHouse: it is split, or retried at `retry_ms`.
+    /// Handles a range that was too large for ClickHouse: it is split, or counts as refused.
     pub fn too_much(&mut self, why: String, retry_ms: i64) {
         let shorter = self.next().and_then(|stretch| {
             let length_ms = stretch.to_ms - stretch.from_ms;
@@ -137,13 +146,27 @@ impl Rounds {
             (length_ms > shorter_ms && shorter_ms >= stretch.grain.ms())
                 .then_some((stretch.grain, shorter_ms))
         });
-        let Some((grain, length_ms)) = shorter else { return self.failed(why, retry_ms) };
+        let Some((grain, length_ms)) = shorter else { return self.refused(why, retry_ms) };
         self.longest_ms.insert(grain, length_ms);
         let left = self.left.take().unwrap_or_default();
         let parts = left
             .into_iter()
             .flat_map(|stretch| cut(stretch, Some(length_ms).filter(|_| stretch.grain == grain)));
         self.left = Some(parts.collect());
+    }
+
+    /// Handles a refusal. The round goes on at `retry_ms`, with this range or the next.
+    pub fn refused(&mut self, why: String, retry_ms: i64) {
+        self.refusals = self.refusals.saturating_add(1);
+        if self.refusals >= REFUSALS_MAX
+            && let Some(stretch) = self.left.as_mut().and_then(Vec::pop)
+        {
+            self.mark_changed(stretch.from_ms);
+            let (from, to) = (rfc3339(stretch.from_ms), rfc3339(stretch.to_ms));
+            self.skipped = Some(format!("rollups from {from} to {to} were skipped: {why}"));
+            self.has_skipped = true;
+        }
+        self.failed(why, retry_ms);
     }
 
     pub fn failed(&mut self, why: String, retry_ms: i64) {

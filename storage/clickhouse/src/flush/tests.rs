@@ -7,6 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use proptest::prelude::*;
 use tallymesh_protocol::time::{Grain, HOUR_MS};
 
+use super::rounds::REFUSALS_MAX;
 use super::shard::{HOUR_KEYS_MAX, POSTPONED_HOURS_MAX};
 use super::*;
 
@@ -379,6 +380,28 @@ fn a_comparison_that_skipped_a_file_is_repeated_before_progress_is_saved() {
     assert_eq!(survey(&mut flusher, &[Grain::Hour], HOUR_MS), first);
     assert_eq!(flusher.step(done(BTreeMap::new()), HOUR_MS), [Effect::Save(vec![(SHARD, 9)])]);
     assert_eq!(flusher.unreadable(), None);
+}
+
+#[test]
+fn a_range_that_is_refused_again_and_again_is_left_to_the_next_round() {
+    let (mut flusher, mut now_ms) = (with_backlog(Vec::new()), 0);
+    let first = survey(&mut flusher, &[Grain::Hour, Grain::Day], 0);
+    for answer in [Compared::Failed("down".to_owned()), Compared::Refused("broken".to_owned())] {
+        for _ in 0..REFUSALS_MAX {
+            assert_eq!(flusher.status(now_ms).compare_left, 2);
+            flusher.step(Input::Compared(answer.clone()), now_ms);
+            now_ms += Backoff::ROLLUPS.max_ms;
+            flusher.step(Input::Tick, now_ms);
+        }
+    }
+    assert_eq!(flusher.status(now_ms).compare_left, 1);
+    let done = Compared::Done { differing: Vec::new(), rest_ms: None, skipped: BTreeMap::new() };
+    assert_eq!(flusher.step(Input::Compared(done.clone()), now_ms), [], "nothing is saved");
+    assert!(flusher.status(now_ms).overdue.is_some_and(|why| why.contains("broken")));
+
+    assert_eq!(survey(&mut flusher, &[Grain::Hour], HOUR_MS), first);
+    assert_eq!(flusher.step(Input::Compared(done), HOUR_MS), [Effect::Save(vec![(SHARD, 9)])]);
+    assert_eq!(flusher.status(HOUR_MS).overdue, None);
 }
 
 #[test]
