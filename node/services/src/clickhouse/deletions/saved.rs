@@ -80,18 +80,35 @@ impl SavedDeletions {
             self.spilled.lock().insert(number, batch.count());
             self.log.lock().spilled(&batch);
         }
-        let oldest = self.spilled.lock().keys().next().copied();
-        if let Some(number) = oldest.filter(|_| self.log.lock().pending().is_empty()) {
-            *mirrored = self.files.make_mirror(&format!("{NAME}.{number}"))?;
-            self.log.lock().load(mirrored);
-            self.spilled.lock().remove(&number);
-        }
+        let refilled = self.refill(mirrored);
         let pending = self.log.lock().pending().clone();
         if *mirrored != pending {
             self.files.write(NAME, pending.clone())?;
         }
         *mirrored = pending;
-        Ok(())
+        refilled
+    }
+
+    /// If nothing is pending in memory, loads the oldest numbered file that can be read. Fails only
+    /// if none can, because the pause after a failure would slow down the others.
+    fn refill(&self, mirrored: &mut Arc<EventSet>) -> io::Result<()> {
+        if !self.log.lock().pending().is_empty() {
+            return Ok(());
+        }
+        let numbers: Vec<u64> = self.spilled.lock().keys().copied().collect();
+        let mut failure = None;
+        for number in numbers {
+            match self.files.make_mirror(&format!("{NAME}.{number}")) {
+                Ok(events) => {
+                    *mirrored = events;
+                    self.log.lock().load(mirrored);
+                    self.spilled.lock().remove(&number);
+                    return Ok(());
+                }
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(()), Err)
     }
 }
 
@@ -210,6 +227,25 @@ mod tests {
         std::fs::rename(&away, &path).expect("renames");
         saved.sync().expect("saves");
         assert_eq!(open(dir.path(), "ours").count(), 2);
+    }
+
+    #[test]
+    fn an_unreadable_numbered_file_is_kept_and_does_not_hold_up_later_ones() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (first, second) = (format!("{NAME}.1"), format!("{NAME}.2"));
+        let events = EventSet { epoch: 2, by_shard: [(SHARD, Numbers::of(vec![7]))].into() };
+        let (events, files) = (Arc::new(events), open(dir.path(), "ours").files);
+        files.write(&second, events.clone()).expect("writes");
+        std::os::unix::fs::symlink(dir.path(), dir.path().join(&first)).expect("links");
+
+        let saved = open(dir.path(), "ours");
+        // Links are not listed.
+        saved.spilled.lock().insert(1, 0);
+        saved.sync().expect("loads the second");
+        assert_eq!(saved.log.lock().next_batch(), *events);
+        saved.log.lock().deleted(&events, 0);
+        assert!(saved.sync().is_err_and(|error| error.to_string().contains(&first)));
+        assert!(dir.path().join(first).exists() && !dir.path().join(NAME).exists());
     }
 
     #[test]
