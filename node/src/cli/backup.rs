@@ -342,17 +342,30 @@ async fn verify(
     let from = &vault;
     let reading: Vec<_> = pieces
         .into_iter()
-        .map(|piece| async move { (piece, from.get(piece).await.err()) })
+        .map(|piece| async move { (piece, from.check(piece).await.map(Result::err)) })
         .collect();
     let mut reading = futures::stream::iter(reading).buffered(PIECES_AT_ONCE);
-    let (mut damaged, mut read, mut bytes) = (Vec::new(), 0, 0);
-    while let Some((piece, why)) = reading.next().await {
+    let (mut damaged, mut unread, mut read, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+    while let Some((piece, checked)) = reading.next().await {
         read += 1;
         bytes += piece.1;
         bar.update(bytes, read);
-        damaged.extend(why.map(|why| (piece, why)));
+        match checked {
+            Ok(damage) => damaged.extend(damage.map(|why| (piece, why))),
+            Err(why) => unread.push(why),
+        }
     }
     bar.finish();
+    if let Some(why) = unread.first() {
+        let count = unread.len();
+        let doubt = format!(
+            "{count} of {read} pieces could not be read, and may be intact. The first: {why}"
+        );
+        if damaged.is_empty() {
+            return Err(CliError::Failed(format!("backup {id} is not verified: {doubt}")));
+        }
+        eprintln!("{doubt}");
+    }
     if damaged.is_empty() {
         print_line(format!(
             "Backup {id} is intact: {} pieces, {}, and all checksums match.",
@@ -391,6 +404,32 @@ mod tests {
     struct Line {
         #[command(flatten)]
         args: BackupArgs,
+    }
+
+    #[cfg(feature = "lake")]
+    #[tokio::test]
+    async fn a_piece_that_cannot_be_read_is_not_dropped_as_damaged() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let url = dir.path().display().to_string();
+        let manifest = json!({
+            "id": "1", "made_ms": 0, "cluster_id": "c", "cluster": "", "node": "",
+            "new_bytes": 0, "metadata": [["a1", 0], ["a2", 0]], "shards": [],
+        });
+        let (place, manifest) = (open(&url).unwrap(), serde_json::from_value(manifest).unwrap());
+        Vault::new(&place, "c").write(&manifest).await.expect("writes");
+        place.write("objects/c/a/a1", "damaged".into()).await.expect("writes");
+        let [damaged, unreadable] =
+            ["a1", "a2"].map(|name| dir.path().join("objects/c/a").join(name));
+        std::os::unix::fs::symlink(&unreadable, &unreadable).expect("links to itself");
+
+        let newest = WhichArgs { backup: None, cluster: None };
+        let told = verify(&url, &newest, None, true).await.expect_err("damaged").to_string();
+        assert!(told.contains("1 of 2 pieces are damaged"), "{told}");
+        assert!(unreadable.is_symlink() && !damaged.exists());
+
+        std::os::unix::fs::symlink(&damaged, &damaged).expect("links to itself");
+        let told = verify(&url, &newest, None, true).await.expect_err("unknown").to_string();
+        assert!(told.contains("is not verified: 2 of 2"), "{told}");
     }
 
     #[test]

@@ -135,24 +135,29 @@ impl<'a> Vault<'a> {
     /// # Errors
     /// The backup location cannot be read, or the piece is missing or damaged.
     pub async fn get(&self, piece: &Piece) -> Result<Bytes, String> {
-        let name = self.object(&piece.0);
-        let found = self.place.read(&name).await?;
-        let bytes = found.ok_or_else(|| {
-            format!("{name} is missing in {}: it was deleted there", self.place.name())
-        })?;
+        self.check(piece).await?
+    }
+
+    /// Like [`Self::get`]. The inner error means that the piece is missing or damaged.
+    ///
+    /// # Errors
+    /// The piece cannot be read now, which says nothing about its content.
+    pub async fn check(&self, piece: &Piece) -> Result<Result<Bytes, String>, String> {
+        let (name, place) = (self.object(&piece.0), self.place.name());
+        let Some(bytes) = self.place.read(&name).await? else {
+            return Ok(Err(format!("{name} is missing in {place}: it was deleted there")));
+        };
         if is_sealed(&piece.0) {
             let (seal, piece) =
                 (self.seal.clone().ok_or_else(|| needs_key(&name))?, piece.0.clone());
             let plain = tokio::task::spawn_blocking(move || seal.decrypt(&piece, &bytes)).await;
-            return plain.map_err(|e| e.to_string())?;
+            return plain.map_err(|e| e.to_string());
         }
         if bytes.len() as u64 != piece.1 || digest(&bytes) != piece.0 {
-            return Err(format!(
-                "{name} in {} is damaged: its digest does not match its name",
-                self.place.name()
-            ));
+            let why = format!("{name} in {place} is damaged: its digest does not match its name");
+            return Ok(Err(why));
         }
-        Ok(bytes)
+        Ok(Ok(bytes))
     }
 
     /// Reads pieces and concatenates them in memory, so their total size must be small.
