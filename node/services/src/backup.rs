@@ -405,7 +405,7 @@ impl Backups {
             new_bytes,
             is_encrypted,
             missing_files: 0,
-            prune_warning: None,
+            warning: None,
         };
         if order.dry_run {
             let taken = take_all(&self.router).await?;
@@ -479,10 +479,12 @@ impl Backups {
                 }
             },
         };
+        let warnings = vault.archive_warning(&manifest).await.into_iter().chain(warning);
+        let warning = warnings.reduce(|one, other| format!("{one}; {other}"));
         Ok((
             Made {
                 missing_files: manifest.missing().count() as u64,
-                prune_warning: warning.clone(),
+                warning: warning.clone(),
                 ..made(manifest.id.clone(), manifest.events(), manifest.bytes(), manifest.new_bytes)
             },
             removed,

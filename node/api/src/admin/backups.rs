@@ -148,7 +148,7 @@ impl From<&Made> for Backup {
             new_bytes,
             is_encrypted: encrypted,
             missing_files,
-            prune_warning: _,
+            warning: _,
         } = made.clone();
         Self {
             id,

@@ -211,7 +211,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(app.router.metadata_warning())
         .chain(app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms())))
         .chain(app.backups.warning())
-        .chain(app.backups.record().last.and_then(|last| last.prune_warning))
+        .chain(app.backups.record().last.and_then(|last| last.warning))
         .chain(unreadable_files::warnings(agreed.state()))
         .chain(forgotten::warnings(agreed.state()))
         .chain(over_budget(app))

@@ -53,10 +53,14 @@ impl Place {
         self.0.find_all(folder).await.map_err(|error| error.to_string())
     }
 
-    /// Lists the objects in a folder, up to a limit.
-    pub async fn find(&self, folder: &str) -> Result<Vec<String>, String> {
-        let found = self.0.find(folder).await.map_err(|error| error.to_string())?;
-        Ok(found.into_iter().map(|(name, _)| name).collect())
+    /// Lists the objects in a folder, up to a limit, with the times at which they were written, UTC
+    /// milliseconds.
+    pub async fn find(&self, folder: &str) -> Result<Vec<(String, i64)>, String> {
+        self.0.find(folder).await.map_err(|error| error.to_string())
+    }
+
+    pub async fn is_archived(&self, name: &str) -> bool {
+        self.0.is_archived(name).await
     }
 
     /// Deletes an object. A missing object is not an error.

@@ -32,9 +32,9 @@ pub struct Made {
     /// Number of history files that it lacks, because the cluster had lost them.
     #[serde(default)]
     pub missing_files: u64,
-    /// Why old backups were not deleted afterwards.
-    #[serde(default)]
-    pub prune_warning: Option<String>,
+    /// Why old backups were not deleted afterwards, or what would delay a restore.
+    #[serde(default, rename = "prune_warning")]
+    pub warning: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@
 //!
 //! With a key, both are encrypted ([`super::seal`]).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use bytes::{Bytes, BytesMut};
 use tallymesh_lake::digest;
@@ -23,6 +23,8 @@ const ENDING: &str = ".json";
 const FOLDERS: &str = "0123456789abcdef";
 /// After this many failed deletions in a row, the fault is taken to be the store's.
 const FAILED_DELETIONS_MAX: usize = 8;
+/// By default, the lifecycle rules of S3 do not move smaller objects.
+const ARCHIVED_BYTES_MIN: u64 = 128 << 10;
 
 /// A backup in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,12 +113,33 @@ impl<'a> Vault<'a> {
 
     /// Names of all stored pieces.
     pub async fn pieces(&self) -> Result<HashSet<String>, String> {
-        let mut all = HashSet::new();
+        Ok(self.dated_pieces().await?.into_keys().collect())
+    }
+
+    /// All stored pieces, with the times at which they were written, UTC milliseconds.
+    async fn dated_pieces(&self) -> Result<HashMap<String, i64>, String> {
+        let mut all = HashMap::new();
         for folder in FOLDERS.chars() {
             let found = self.place.find(&format!("{OBJECTS}/{}/{folder}", self.cluster)).await?;
-            all.extend(found.iter().filter_map(|name| name.rsplit('/').next().map(str::to_owned)));
+            for (name, written_ms) in found {
+                all.extend(name.rsplit('/').next().map(|name| (name.to_owned(), written_ms)));
+            }
         }
         Ok(all)
+    }
+
+    /// A warning if a backup reuses archived pieces. Only the one that a lifecycle rule would
+    /// archive first is tried.
+    pub async fn archive_warning(&self, manifest: &Manifest) -> Option<String> {
+        let written_ms = self.dated_pieces().await.ok()?;
+        let name = self.object(&first_to_archive(manifest.pieces(), &written_ms)?.0);
+        self.place.is_archived(&name).await.then(|| {
+            format!(
+                "backup {} reuses archived objects, such as {name}, and cannot be restored until \
+                 they are brought back: back up to a place without such a lifecycle rule",
+                manifest.id
+            )
+        })
     }
 
     /// Stores a piece. It is named by [`Seal::name_of`] or, without a key, by its digest.
@@ -232,6 +255,15 @@ impl<'a> Vault<'a> {
     }
 }
 
+/// The oldest of the pieces, preferably of those that are large enough to be archived.
+fn first_to_archive<'a>(
+    pieces: impl Iterator<Item = &'a Piece>,
+    written_ms: &HashMap<String, i64>,
+) -> Option<&'a Piece> {
+    let listed = pieces.filter(|piece| written_ms.contains_key(&piece.0));
+    listed.min_by_key(|piece| (piece.1 < ARCHIVED_BYTES_MIN, written_ms[&piece.0]))
+}
+
 /// Deletes objects. Returns those that are gone, and the first error.
 async fn delete_each<F: Future<Output = Result<(), String>>>(
     names: Vec<String>,
@@ -269,6 +301,15 @@ fn ending_with(mut ids: Vec<String>, last: &str) -> Result<Vec<String>, String> 
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_oldest_large_piece_is_the_first_to_be_archived() {
+        let all = [("small", 1, 0), ("new", 1 << 20, 9), ("old", 1 << 20, 5)];
+        let pieces = all.map(|(name, bytes, _)| Piece(name.to_owned(), bytes));
+        let written_ms = all.map(|(name, _, written_ms)| (name.to_owned(), written_ms)).into();
+        assert_eq!(first_to_archive(pieces.iter(), &written_ms), pieces.last());
+    }
+
+    #[cfg(feature = "lake")]
     #[tokio::test]
     async fn backups_that_cannot_be_deleted_stay_whole_and_do_not_keep_others() {
         let dir = tempfile::tempdir().unwrap();

@@ -31,7 +31,11 @@ impl Place {
         match *self {}
     }
 
-    pub async fn find(&self, _: &str) -> Result<Vec<String>, String> {
+    pub async fn find(&self, _: &str) -> Result<Vec<(String, i64)>, String> {
+        match *self {}
+    }
+
+    pub async fn is_archived(&self, _: &str) -> bool {
         match *self {}
     }
 
