@@ -199,7 +199,7 @@ impl Tables {
         now_ms: i64,
     ) -> Result<(), String> {
         let began = Instant::now();
-        let (listed, all) = if self.place.is_here() {
+        let (listed, mut all) = if self.place.is_here() {
             (Ok(()), self.list(String::new()).await?)
         } else {
             // History files are left out, because another task deletes them.
@@ -212,18 +212,24 @@ impl Tables {
         };
         let rebuilt = self.rebuild_damaged(work, &all).await;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
-        let mut kept = vec![BUSY.to_owned()];
+        let (mut kept, mut failing) = (vec![BUSY.to_owned()], Vec::new());
         for (name, known) in self.known.lock().iter() {
             kept.push(format!("{FOLDER}/{}/", name.folder()));
-            // Failed attempts make copies too, which the first one that succeeds will name.
-            if known.failure.is_some() || !work.needed.contains_key(name) {
+            if !work.needed.contains_key(name) {
                 kept.push(format!("{}/", name.folder()));
+            } else if known.failure.is_some() {
+                failing.push(format!("{}/", name.folder()));
             }
         }
-        let is_needed = |name: &str| {
-            needed.contains(name) || kept.iter().any(|start| name.starts_with(start.as_str()))
+        let is_in = |folders: &[String], name: &str| {
+            folders.iter().any(|start| name.starts_with(start.as_str()))
         };
-        let gone = sweeper.gone(all, is_needed, now_ms);
+        // Failed updates make copies too, which the first one that succeeds will name. Until then
+        // nothing is deleted, but files that were unneeded before do not begin their wait again.
+        all.retain(|name| !is_in(&failing, name) || sweeper.unneeded.contains_key(name));
+        let mut gone =
+            sweeper.gone(all, |name| needed.contains(name) || is_in(&kept, name), now_ms);
+        gone.retain(|name| !is_in(&failing, name));
         if !sweeper.delete(&gone, now_ms, |name| self.place.delete(name)).await? {
             sweeper.next_ms = now_ms + (began.elapsed() + DELETING_TIME_MAX).as_millis() as i64;
         }

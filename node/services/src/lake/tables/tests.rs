@@ -50,6 +50,10 @@ impl Publisher {
                 .await
                 .expect("sweeps");
         }
+        self.stored_copies().await
+    }
+
+    async fn stored_copies(&self) -> BTreeSet<String> {
         let found = self.tables.place.find("default/events/recent").await.expect("lists");
         found.into_iter().map(|(name, _)| name).collect()
     }
@@ -196,6 +200,34 @@ async fn the_copies_of_a_table_are_kept_while_its_updates_fail() {
     assert_eq!(publisher.update(now_ms).await.rows, 4);
     assert_eq!(publisher.sweep().await, publisher.copies(), "the others are deleted now");
     node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fleet_deletes_replaced_copies_although_updates_fail_now_and_then() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
+    let now_ms = nodes[0].now_ms();
+    for events in [16, 32] {
+        nodes[0].send(events - 16..events).await;
+        // Both copy everything again.
+        first.work.copies.clear();
+        other.work.copies.clear();
+        other.update(now_ms).await;
+        assert_eq!(first.update(now_ms).await.rows, u64::from(events));
+    }
+    let (current, mut sweeper) = (&first.copies() | &other.copies(), Sweeper::default());
+    for (at_ms, fails) in [(0, false), (DAY_MS, true), (DAY_MS + 1, false)] {
+        assert_ne!(first.stored_copies().await, current, "at {at_ms}");
+        first.update(now_ms).await;
+        let Publisher { tables, work, name } = &mut first;
+        if fails {
+            tables.record_outcome(name, now_ms, Duration::ZERO, Err("it fails".to_owned().into()));
+        }
+        tables.remove_unneeded(&mut sweeper, work, at_ms).await.expect("sweeps");
+    }
+    assert_eq!(first.stored_copies().await, current);
+    Node::stop_all(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
