@@ -28,7 +28,7 @@ use crate::lake::repair::{GiveUp, RepairOutcome};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
-use crate::replay::order::{self, EventDeletion, FileWait, ForgottenPerson, Order, Stage};
+use crate::replay::order::{self, EventDeletion, ForgottenPerson, Order, Stage};
 use crate::replay::unreadable_files;
 use crate::{App, AppState, HttpProblem, json_body};
 
@@ -194,11 +194,7 @@ impl Deletion {
             began: rfc3339(order.began_ms),
             ended: order.ended_ms.map(rfc3339),
             failure: order.failure.clone(),
-            waits: order
-                .waits
-                .as_ref()
-                .map(FileWait::message)
-                .or_else(|| hold::waits(&app.router, order)),
+            waits: order.wait_message().or_else(|| hold::waits(&app.router, order)),
         })
     }
 }

@@ -20,7 +20,7 @@ use crate::caller::Caller;
 use crate::openapi::{ChangeProblems, KeepProblems, PageProblems, QueryParameters, RemoveProblems};
 use crate::replay::begin::{bad, days_of, define_with_past, no_complete_day, plan, start};
 use crate::replay::days::{DaySurvey, LeftOut};
-use crate::replay::order::{self, FileWait, Order, Stage};
+use crate::replay::order::{self, Order, Stage};
 use crate::request::query_pairs;
 use crate::{AppState, HttpProblem, json_body};
 
@@ -172,7 +172,7 @@ impl Replay {
         let read =
             if order.has_all(shards, Stage::Ready) { *events } else { order.read().min(*events) };
         let (began, ended) = (Some(rfc3339(*began_ms)), ended_ms.map(rfc3339));
-        let waits = order.waits.as_ref().map(FileWait::message);
+        let waits = order.wait_message();
         Self {
             state,
             other_events: order.overflow.values().sum(),

@@ -32,6 +32,11 @@ impl Order {
             .for_each(|share| share.stage = Stage::Reading);
     }
 
+    /// Says which file the order waits for. One that has failed meanwhile no longer does.
+    pub fn wait_message(&self) -> Option<String> {
+        self.waits.as_ref().filter(|_| self.is_running()).map(FileWait::message)
+    }
+
     /// Whether it is too early to try the file again.
     pub fn is_paused(&self, now_ms: i64) -> bool {
         self.waits.as_ref().is_some_and(|waits| pause::lasts(waits.until_ms, PAUSE_MAX_MS, now_ms))
@@ -55,7 +60,7 @@ pub fn next_order(running: &[(Tenant, Order)], shards: u16) -> Option<&(Tenant, 
 /// Returns a warning for operators about each replay that is waiting for a file.
 pub fn warnings(state: &MetaState) -> Vec<String> {
     let message = |(tenant, order): (Tenant, Order)| {
-        Some(format!("`{}` of {tenant} {}", order.definition.name, order.waits.as_ref()?.message()))
+        Some(format!("`{}` of {tenant} {}", order.definition.name, order.wait_message()?))
     };
     running(state).into_iter().filter_map(message).collect()
 }
@@ -162,6 +167,8 @@ pub(super) mod tests {
             .map(|shard| (shard, ShardProgress { stage: Stage::Ready, read: 0, taken: 0 }))
             .into();
         assert_eq!(next(&all), Some(1));
+        all[0].1.ended_ms = Some(200);
+        assert_eq!(all[0].1.wait_message(), None);
         // Earlier builds wrote orders without these fields.
         let json = serde_json::to_string(&order(3, 30).1).expect("writes");
         assert!(
