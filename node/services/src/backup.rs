@@ -65,7 +65,7 @@ pub struct Order {
     pub keep: Option<u32>,
     /// Whether to only compute the backup's size, without making it.
     pub dry_run: bool,
-    /// Whether to go on without history files that the cluster has lost.
+    /// Whether to go on without history files that are lost or archived.
     pub allow_missing: bool,
 }
 
@@ -523,7 +523,7 @@ impl Backups {
         }
         record.last.filter(|last| last.missing_files > 0).map(|last| {
             format!(
-                "the last backup lacks {} history files that the cluster has lost",
+                "the last backup lacks {} history files that are lost or archived",
                 last.missing_files
             )
         })

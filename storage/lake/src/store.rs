@@ -282,15 +282,21 @@ impl Lake {
             // Asking a file system that hangs again would only block another thread.
             return self.call(async { self.store.get(&path).await?.bytes().await }).await;
         }
-        match self.call(download(&*self.store, &path, file.bytes)).await {
-            Err(LakeError::Store { source, .. }) if format!("{source:?}").contains(ARCHIVED) => {
-                let bucket = self.bucket();
+        let read = self.call(download(&*self.store, &path, file.bytes)).await;
+        read.map_err(|error| self.archived_or(error, &file.name))
+    }
+
+    /// Turns the error of a read into [`LakeError::Archived`] if that is its cause.
+    pub fn archived_or(&self, error: LakeError, name: &str) -> LakeError {
+        match error {
+            LakeError::Store { source, .. } if format!("{source:?}").contains(ARCHIVED) => {
+                let (bucket, path) = (self.bucket(), self.path(name));
                 let restore = format!(
                     "aws s3api restore-object --bucket {bucket} --key {path} --restore-request Days=7"
                 );
-                Err(LakeError::Archived { name: file.name.clone(), restore })
+                LakeError::Archived { name: name.to_owned(), restore }
             }
-            read => read,
+            error => error,
         }
     }
 

@@ -112,7 +112,7 @@ impl Manifest {
     pub fn gap(&self) -> Option<String> {
         let first = self.missing().next()?;
         Some(format!(
-            "It lacks {} history files that the cluster had lost, such as {first}. Queries that \
+            "It lacks {} history files that were lost or archived, such as {first}. Queries that \
              need them fail in a restored cluster, too.",
             self.missing().count()
         ))

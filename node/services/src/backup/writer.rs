@@ -12,6 +12,7 @@ use tallymesh_actors::{CapturedShard, ShardRouter};
 use tallymesh_lake::digest;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::files::FileRef;
 use tallymesh_storage::shard::backup::{Lists, SnapshotContents};
 
@@ -157,7 +158,7 @@ impl<'a> BackupWriter<'a> {
         })
     }
 
-    /// Sets whether the backup goes on without files that the history store has lost.
+    /// Sets whether the backup goes on without files that the history store has lost or archived.
     #[must_use]
     pub fn allowing_missing(self, allows_missing: bool) -> Self {
         Self { allows_missing, ..self }
@@ -248,7 +249,7 @@ impl<'a> BackupWriter<'a> {
         let mut files: Vec<SavedFile> =
             futures::stream::iter(copying).buffered(FILES_AT_ONCE).try_collect().await?;
         let copying: Vec<_> = contents.stored.iter().map(|file| self.copy_stored(file)).collect();
-        let stored: Vec<Result<SavedFile, String>> =
+        let stored: Vec<Result<SavedFile, Unread>> =
             futures::stream::iter(copying).buffered(FILES_AT_ONCE).try_collect().await?;
         let (mut missing, mut refusal) = (Vec::new(), None);
         for (file, copied) in contents.stored.iter().zip(stored) {
@@ -266,11 +267,14 @@ impl<'a> BackupWriter<'a> {
                 }
             }
         }
-        if let Some(why) = refusal {
-            return Err(CopyError::Shard(format!(
-                "{why}. `tallymesh audit` puts lost files back that the leaders of their shards \
-                 have cached; if there is no copy, back up with --allow-missing"
-            )));
+        if let Some(Unread { why, restore }) = refusal {
+            let advice = if restore.is_some() {
+                "That can take hours; until then, back up with --allow-missing"
+            } else {
+                "`tallymesh audit` puts lost files back that the leaders of their shards have \
+                 cached; if there is no copy, back up with --allow-missing"
+            };
+            return Err(CopyError::Shard(format!("{why}. {advice}")));
         }
         let SnapshotContents { applied_index, log_time_ms, events, .. } = *contents;
         Ok(SavedShard { applied_index, log_time_ms, events, manifest, files, missing })
@@ -307,11 +311,11 @@ impl<'a> BackupWriter<'a> {
         Ok(SavedFile { file: file.clone(), pieces, stored: None })
     }
 
-    /// The inner error means that the history store has lost the file.
+    /// The inner error means that the history store has lost or archived the file.
     async fn copy_stored(
         &self,
         file: &HistoryFile,
-    ) -> Result<Result<SavedFile, String>, CopyError> {
+    ) -> Result<Result<SavedFile, Unread>, CopyError> {
         if let Some(saved) = self.known_stored(file) {
             self.progress.done.fetch_add(file.bytes, Ordering::Relaxed);
             return Ok(Ok(saved));

@@ -16,6 +16,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudit};
 use tallymesh_protocol::time::{Grain, rfc3339};
+use tallymesh_replica::local::Unread;
 use tallymesh_storage::shard::audit::CopyAudit;
 use tallymesh_storage::windows::KeptFile;
 
@@ -129,18 +130,23 @@ impl History {
         &self,
         router: &ShardRouter,
         file: &HistoryFile,
-    ) -> Result<Result<Bytes, String>, String> {
+    ) -> Result<Result<Bytes, Unread>, String> {
         let name = &file.name;
         let Some(store) = &self.store else {
             return Ok(Err(format!(
                 "{name} is in a store that is not configured on this node: set `lake.url` as on \
                  the others"
-            )));
+            )
+            .into()));
         };
         let why = match store.read_unless_lost(name).await? {
-            Some(bytes) if is_whole(file, &bytes) => return Ok(Ok(bytes)),
-            Some(_) => format!("{name} in {} is damaged", store.place()),
-            None => format!("{name} is missing in {}", store.place()),
+            Ok(bytes) if is_whole(file, &bytes) => return Ok(Ok(bytes)),
+            Ok(_) => Unread::from(format!("{name} in {} is damaged", store.place())),
+            // It is not lost, and putting it back would take it out of its storage class.
+            Err(archived) if archived.restore.is_some() => {
+                return Ok(store.kept(file).filter(|copy| is_whole(file, copy)).ok_or(archived));
+            }
+            Err(missing) => missing,
         };
         // The copy serves the backup even if the store does not take it. If the file was deleted
         // because its shard no longer needs it, a later sweep deletes it again.

@@ -74,15 +74,9 @@ impl Store {
     /// Reads a file from the cache or the store. The outer error means that the store has failed;
     /// the inner one that it works, and the file is missing, damaged or archived.
     pub async fn fetch(&self, file: &HistoryFile) -> Result<Result<Bytes, Unread>, String> {
-        let error = match self.0.fetch(file).await {
-            Ok(content) => return Ok(Ok(content)),
-            Err(error) => error,
-        };
-        let why = error.to_string();
-        match error {
-            LakeError::Archived { restore, .. } => Ok(Err(Unread { why, restore: Some(restore) })),
-            error if error.is_loss() => Ok(Err(why.into())),
-            _ => Err(why),
+        match self.0.fetch(file).await {
+            Ok(content) => Ok(Ok(content)),
+            Err(error) => unread(error).map(Err),
         }
     }
 
@@ -178,11 +172,15 @@ impl Store {
         self.0.read(name).await.map_err(|error| error.to_string())
     }
 
-    /// Like [`Self::read`], but an object also counts as missing if the whole bucket is.
-    pub async fn read_unless_lost(&self, name: &str) -> Result<Option<Bytes>, String> {
+    /// Reads a file from the store itself, without checking it. The inner error means that it is
+    /// archived or missing, as it also is if the whole bucket is.
+    pub async fn read_unless_lost(&self, name: &str) -> Result<Result<Bytes, Unread>, String> {
         match self.0.read(name).await {
-            Err(LakeError::NoBucket { .. }) => Ok(None),
-            read => read.map_err(|error| error.to_string()),
+            Ok(Some(content)) => Ok(Ok(content)),
+            Ok(None) | Err(LakeError::NoBucket { .. }) => {
+                Ok(Err(format!("{name} is missing in {}", self.place()).into()))
+            }
+            Err(error) => unread(self.0.archived_or(error, name)).map(Err),
         }
     }
 
@@ -192,5 +190,15 @@ impl Store {
 
     pub async fn find(&self, folder: &str) -> Result<Vec<(String, i64)>, String> {
         self.0.find(folder).await.map_err(|error| error.to_string())
+    }
+}
+
+/// Why a file cannot be read from a store that works. An error means that the store has failed.
+fn unread(error: LakeError) -> Result<Unread, String> {
+    let why = error.to_string();
+    match error {
+        LakeError::Archived { restore, .. } => Ok(Unread { why, restore: Some(restore) }),
+        error if error.is_loss() => Ok(why.into()),
+        _ => Err(why),
     }
 }

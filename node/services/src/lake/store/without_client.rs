@@ -119,7 +119,7 @@ impl Store {
         match *self {}
     }
 
-    pub async fn read_unless_lost(&self, _: &str) -> Result<Option<Bytes>, String> {
+    pub async fn read_unless_lost(&self, _: &str) -> Result<Result<Bytes, Unread>, String> {
         match *self {}
     }
 

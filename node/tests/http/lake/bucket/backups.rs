@@ -19,7 +19,7 @@ use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
 
-use super::postponed::{DELETED, Fault, bucket};
+use super::postponed::{ARCHIVED, DELETED, Fault, bucket};
 use super::{audit, listen, listing, read_only, serve};
 use crate::http::backups::{at, back_up, bring};
 use crate::http::harness::{
@@ -27,7 +27,7 @@ use crate::http::harness::{
 };
 use crate::http::lake::small_files::add_file;
 use crate::http::lake::{NEW_YEAR_MS, files, roomy};
-use crate::http::process::program;
+use crate::http::process::{Running, program};
 
 const DECEMBER: &str = "/v1/events?metric=buy&from=2025-12-01&to=2025-12-31";
 const JANUARY: &str = "/v1/events?metric=buy&from=2026-01-01&to=2026-01-11";
@@ -56,6 +56,23 @@ fn lose_january(lake: &Path) -> PathBuf {
     path
 }
 
+/// Has a process make a backup, and returns the state of its backups afterwards.
+async fn back_up_process(running: &Running, place: &Path, allow_missing: bool) -> Value {
+    let (client, route) = (client(), format!("{}/v1/backups", running.url));
+    let order = json!({"url": text(place), "allow_missing": allow_missing});
+    assert!(answer(client.post(&route).json(&order)).await.is_ok());
+    in_time("a backup", async {
+        loop {
+            let state = answer(client.get(&route)).await.body;
+            if state["running"].is_null() {
+                return state;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await
+}
+
 async fn newest(backups: &Path) -> Manifest {
     let place = Place::open(&text(backups)).expect("opens");
     let newest = list(&place).await.expect("lists").pop().expect("there is one");
@@ -68,8 +85,8 @@ async fn a_lost_object_is_put_back_from_the_cache_and_a_restore_fills_no_cache()
     let [lake, backups, restored] = ["lake", "backups", "new"].map(|name| dir.path().join(name));
     let mut node = two_files(String::new()).await;
     node.stop().await;
-    let (url, _uploads) = bucket(lake.clone(), Fault::None).await;
-    let (running, client) = (serve(&node, &url, &[]), client());
+    let (url, uploads) = bucket(lake.clone(), Fault::None).await;
+    let running = serve(&node, &url, &[]);
     let has_both = |layer: &Value| layer["layer"] == "cold" && layer["items"] == 2;
     in_time("both uploads", async {
         while !audit(&running).await["layers"].as_array().expect("a list").iter().any(has_both) {
@@ -84,22 +101,17 @@ async fn a_lost_object_is_put_back_from_the_cache_and_a_restore_fills_no_cache()
     assert!(path.exists());
 
     lose_january(&lake);
-    let route = format!("{}/v1/backups", running.url);
-    let back_up_to = async |place: &Path| {
-        assert!(answer(client.post(&route).json(&json!({"url": text(place)}))).await.is_ok());
-        in_time("a backup", async {
-            loop {
-                let state = answer(client.get(&route)).await.body;
-                if state["running"].is_null() {
-                    return state;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await
-    };
+    let back_up_to = async |place: &Path| back_up_process(&running, place, false).await;
     let made = back_up_to(&backups).await;
     assert!(made["last"]["missing_files"] == 0 && path.exists(), "{made}");
+
+    // An archived file comes from the cache, too, but is not put back.
+    std::fs::write(lake.join(ARCHIVED), "").expect("writes");
+    let uploaded = uploads.len();
+    let made = back_up_to(&dir.path().join("cached")).await;
+    assert_eq!(made["outcome"]["backup"]["missing_files"], 0, "{made}");
+    assert_eq!(uploads.len(), uploaded);
+    std::fs::remove_file(lake.join(ARCHIVED)).expect("removes");
 
     // If the whole bucket is gone, a backup rescues what the cache has.
     std::fs::write(lake.join(DELETED), "").expect("writes");
@@ -123,6 +135,21 @@ async fn a_lost_object_is_put_back_from_the_cache_and_a_restore_fills_no_cache()
     let output = in_time("a restore", command.output()).await.expect("runs");
     assert!(output.status.success(), "{output:?}");
     assert_eq!(files(&restored.join("history")).len(), 1, "only the last file is cached");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_lacks_an_archived_file_only_if_that_is_allowed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [lake, backups] = ["lake", "backups"].map(|name| dir.path().join(name));
+    // The files go to a directory first, so that they are not in the node's cache.
+    let mut node = two_files(text(&lake)).await;
+    node.stop().await;
+    let (url, _uploads) = bucket(lake, Fault::DecemberIsArchived).await;
+    let running = serve(&node, &url, &[]);
+    let why = back_up_process(&running, &backups, false).await["failure"]["why"].to_string();
+    assert!(why.contains("restore-object") && why.contains("until then, back up with"), "{why}");
+    let made = back_up_process(&running, &backups, true).await;
+    assert_eq!(made["last"]["missing_files"], 1, "{made}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

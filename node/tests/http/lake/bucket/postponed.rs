@@ -21,6 +21,8 @@ const DECEMBER: &str = "month=2025-12";
 const JANUARY: &str = "month=2026-01";
 /// While its directory has this file, a [`bucket`] does not exist.
 pub(super) const DELETED: &str = "deleted";
+/// While it has this one, the file for December is archived.
+pub(super) const ARCHIVED: &str = "archived";
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Fault {
@@ -57,7 +59,7 @@ pub(super) async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receive
             (headers, "").into_response()
         } else if method == Method::GET
             && month == Some(DECEMBER)
-            && fault == Fault::DecemberIsArchived
+            && (fault == Fault::DecemberIsArchived || dir.join(ARCHIVED).exists())
         {
             refusal(StatusCode::FORBIDDEN, "InvalidObjectState")
         } else if uri.path() == "/bucket" && fault == Fault::None {
