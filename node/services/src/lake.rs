@@ -52,7 +52,7 @@ use crate::config::tables::{TABLES, TableName};
 use disk_budget::DiskBudget;
 use maintenance::Maintenance;
 pub use store::StoreListing;
-use store::{Access, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
+use store::{Access, Classes, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);
@@ -78,9 +78,7 @@ pub struct History {
     shard_bytes_max: u64,
     /// Memory for the raw events of one shard, in bytes.
     shard_raw_bytes_max: u64,
-    /// Storage classes of the bucket, with the age in milliseconds from which files belong there.
-    /// Greatest age first.
-    classes: Vec<(i64, String)>,
+    classes: Arc<Classes>,
     disk_budget: DiskBudget,
     tiering: Mutex<Tiering>,
     /// By shard; see [`Self::lock_moves`].
@@ -105,13 +103,8 @@ impl History {
         router: &ShardRouter,
     ) -> Result<Arc<Self>, String> {
         let store = Store::open(&config.lake, data_dir, disk.clone(), router.cluster_id())?;
-        let mut classes: Vec<(i64, String)> = config
-            .lake
-            .storage_class
-            .iter()
-            .map(|(age, class)| (age.as_ms() as i64, class.clone()))
-            .collect();
-        classes.sort_unstable_by(|one, other| other.cmp(one));
+        let classes =
+            Arc::new(Classes::new(&config.lake, store.as_ref().is_some_and(Store::is_bucket)));
         let shards = u64::from(router.shards().max(1));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let users = StoreUsers::open(disk.clone(), data_dir);

@@ -452,10 +452,18 @@ impl Lake {
     /// # Errors
     /// Errors of the store.
     pub async fn has(&self, name: &str) -> Result<bool, LakeError> {
+        Ok(self.written_ms(name).await?.is_some())
+    }
+
+    /// When an object was last written, UTC milliseconds. `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn written_ms(&self, name: &str) -> Result<Option<i64>, LakeError> {
         let path = self.path(name);
         match self.call(self.store.head(&path)).await {
-            Err(LakeError::Store { source: object_store::Error::NotFound { .. }, .. }) => Ok(false),
-            found => found.map(|_| true),
+            Err(LakeError::Store { source: object_store::Error::NotFound { .. }, .. }) => Ok(None),
+            found => found.map(|object| Some(object.last_modified.timestamp_millis())),
         }
     }
 

@@ -5,7 +5,8 @@
 //!    recovery left behind. `access` runs these checks from the start, and reports a store that
 //!    cannot be used, to `/health` and to the other nodes.
 //! 2. `uploads` puts the file there, after which the replicas delete their copies. `refusals`
-//!    keeps a file that fails from holding up the others.
+//!    keeps a file that fails from holding up the others, and `classes` says when it is due for
+//!    another storage class.
 //! 3. `audit` checks that it is still there, and puts it back from the cache if not.
 //! 4. `sweeps` deletes it once its shard has not referred to it for a while.
 //!
@@ -14,6 +15,7 @@
 
 mod access;
 mod audit;
+mod classes;
 #[cfg_attr(not(feature = "lake"), path = "store/without_client.rs")]
 mod client;
 mod failures;
@@ -28,6 +30,7 @@ mod users;
 
 pub(super) use access::Access;
 pub use audit::StoreListing;
+pub(super) use classes::Classes;
 pub use client::Store;
 pub(super) use failures::Failures;
 pub(super) use peers::StorePeers;

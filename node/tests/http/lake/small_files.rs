@@ -29,7 +29,7 @@ pub(super) async fn add_file(node: &mut TestNode, nth: usize, time_ms: i64) {
 
 /// Starts a node early in a day, so that files are merged only when the test says so. The day
 /// is in the past, because DuckDB does not read a version of a table from the future.
-async fn early_in_a_day() -> (TestNode, Arc<ForwardClock>) {
+pub(super) async fn early_in_a_day() -> (TestNode, Arc<ForwardClock>) {
     let clock = ForwardClock::new();
     clock.advance(HOUR_MS - clock.wall_ms() % DAY_MS - 2 * DAY_MS);
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };

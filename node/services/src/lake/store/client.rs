@@ -188,6 +188,10 @@ impl Store {
         self.0.has(name).await.map_err(|error| error.to_string())
     }
 
+    pub async fn written_ms(&self, name: &str) -> Result<Option<i64>, String> {
+        self.0.written_ms(name).await.map_err(|error| error.to_string())
+    }
+
     pub async fn find(&self, folder: &str) -> Result<Vec<(String, i64)>, String> {
         self.0.find(folder).await.map_err(|error| error.to_string())
     }

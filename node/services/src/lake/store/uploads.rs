@@ -9,6 +9,8 @@ use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
+use super::classes::Upload;
+use super::client::Store;
 use crate::lake::{History, MOVE_BYTES_MAX, apply, look};
 
 impl History {
@@ -27,7 +29,7 @@ impl History {
         if !self.peers.share_store(store, router, now_ms).await? {
             return Ok(false);
         }
-        let classes = store.is_bucket().then(|| self.classes.clone());
+        let classes = self.classes.clone();
         let postponed = self.upload_retries.postponed.names(now_ms);
         let may_change_class = self.upload_retries.may_change_class(now_ms);
         // Events that were erased must not reach the store, where they would stay for a day, or for
@@ -46,22 +48,19 @@ impl History {
             // for verification, and a class that the store refuses does not keep them on this disk.
             let (local, waiting): (Vec<_>, Vec<_>) =
                 files().filter(|kept| !kept.is_stored()).map(|kept| (kept, &kept.file)).unzip();
-            let new = refusals.next(shard, &waiting, now_ms).map(|at| (local[at], None));
-            let (kept, class) = new.or_else(|| {
-                let stored = files().filter(|kept| kept.is_stored());
-                let mut wanted = stored.map(|kept| {
-                    let age_ms = now_ms.saturating_sub(kept.file.to_ms);
-                    (kept, class_of(classes.as_deref(), age_ms, kept.class()).map(str::to_owned))
-                });
-                wanted.find(|(kept, class)| class.as_deref() != kept.class())
-            })?;
-            Some((kept.clone(), class))
+            match refusals.next(shard, &waiting, now_ms) {
+                Some(at) => vec![(local[at].clone(), None)],
+                None => classes.due(files().filter(|kept| kept.is_stored()), now_ms),
+            }
         });
-        let Some((kept, class)) = found.await.flatten() else { return Ok(false) };
+        let Some(due) = found.await.filter(|due| !due.is_empty()) else { return Ok(false) };
         // An error would delay the next attempt by minutes, and `/health` has the reason anyway.
         if !self.sees_store(router).await? {
             return Ok(false);
         }
+        let Some((kept, class)) = self.first_ready(store, due, now_ms).await else {
+            return Ok(false);
+        };
         let began = Instant::now();
         // A damaged file must not reach the store, where all nodes would read it.
         let content = match self.content_to_upload(router, &kept).await {
@@ -118,6 +117,22 @@ impl History {
             None => false,
         })
     }
+
+    /// The first of these uploads that need not wait for its file to settle.
+    async fn first_ready(&self, store: &Store, due: Vec<Upload>, now_ms: i64) -> Option<Upload> {
+        let began = Instant::now();
+        for (kept, class) in due {
+            match self.classes.is_settling(store, &kept, now_ms).await {
+                Ok(true) => {}
+                Ok(false) => return Some((kept, class)),
+                Err(why) => {
+                    self.upload_retries.failed(&kept, why, now_ms, began.elapsed());
+                    break;
+                }
+            }
+        }
+        None
+    }
 }
 
 /// Asks a shard for the number of its next move. It answers `None` if it no longer has this file.
@@ -127,29 +142,4 @@ async fn next_move(router: &ShardRouter, shard: ShardId, kept: &KeptFile) -> Opt
         state.kept_files().any(|kept| kept.file.name == name).then(|| state.moves())
     })
     .await
-}
-
-/// The storage class for a file's age. `classes` is `None` for a directory. If they name none, the
-/// file keeps its own: a node that lacks the setting must not pay to bring years of files back.
-fn class_of<'a>(
-    classes: Option<&'a [(i64, String)]>,
-    age_ms: i64,
-    own: Option<&'a str>,
-) -> Option<&'a str> {
-    let named = classes?.iter().find(|(from_ms, _)| age_ms >= *from_ms);
-    named.map(|(_, class)| class.as_str()).or(own)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_file_keeps_its_storage_class_unless_another_is_named() {
-        let (classes, own) = ([(10, "STANDARD".to_owned())], Some("GLACIER_IR"));
-        assert_eq!(class_of(Some(&classes), 10, own), Some("STANDARD"));
-        assert_eq!(class_of(Some(&classes), 9, own), own);
-        assert_eq!(class_of(Some(&[]), 10, own), own);
-        assert_eq!(class_of(None, 10, own), None);
-    }
 }

@@ -127,6 +127,10 @@ impl Store {
         match *self {}
     }
 
+    pub async fn written_ms(&self, _: &str) -> Result<Option<i64>, String> {
+        match *self {}
+    }
+
     pub async fn find(&self, _: &str) -> Result<Vec<(String, i64)>, String> {
         match *self {}
     }

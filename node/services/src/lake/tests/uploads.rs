@@ -3,11 +3,13 @@
 use futures::future::join;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
-use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::shard::ShardState;
 
 use super::{Node, file, until};
+use crate::config;
+use crate::lake::store::Classes;
 
 const SHARD: ShardId = ShardId(0);
 const FIRST: &str = "one/rollups_1d/data/0-1.parquet";
@@ -81,4 +83,33 @@ async fn a_folder_that_cannot_be_written_holds_up_only_its_own_files() {
     assert_eq!(history.store_one_file(router, SHARD, node.now_ms() + HOUR_MS).await, Ok(true));
     assert_eq!(history.status().failure, None);
     router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_gets_its_class_once_it_has_settled_and_raw_events_age_from_their_arrival() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(dir.path()).await;
+    let store = node.history.store.as_ref().expect("a store");
+    node.store_events(0..1).await;
+    let files = || node.look(SHARD, |state| state.kept_files().cloned().collect::<Vec<_>>());
+    let after = |days: i64| node.now_ms() + days * DAY_MS;
+    let mut config = config::Lake::default();
+    let unset = Classes::new(&config, true);
+    config.storage_class.insert("2d".parse().expect("a period"), "GLACIER".to_owned());
+    let (classes, new) = (Classes::new(&config, true), files().await);
+    let due = |days: i64| classes.due(new.iter(), after(days)).len();
+    assert_eq!([due(1), due(3)], [0, 1], "the event itself is far older");
+    assert_eq!(classes.is_settling(store, &new[0], after(3)).await, Ok(true));
+    assert_eq!([due(7), due(9)], [0, 1], "the store is not asked again meanwhile");
+    let restarted = Classes::new(&config, true);
+    assert_eq!(restarted.is_settling(store, &new[0], after(9)).await, Ok(false));
+
+    // A file keeps its class unless another is named for its age, and then does not wait again.
+    let (name, class) = (new[0].file.name.clone(), Some("STANDARD_IA".to_owned()));
+    node.apply(SHARD, Move::Store { name, class }).await;
+    let moved = files().await;
+    assert!(unset.due(moved.iter(), after(9)).is_empty());
+    assert_eq!([1, 3].map(|days| classes.due(moved.iter(), after(days)).len()), [0, 1]);
+    assert_eq!(classes.is_settling(store, &moved[0], after(3)).await, Ok(false));
+    node.router.shutdown().await;
 }

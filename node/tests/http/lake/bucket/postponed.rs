@@ -7,14 +7,16 @@ use axum::body::Bytes;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::IntoResponse;
 use tallymesh_protocol::time::DAY_MS;
+use tallymesh_storage::clock::Clock;
 use tokio::sync::mpsc;
 
 use super::{audit, listen, listing, serve};
-use crate::http::harness::{TestNode, answer, client, in_time, pause};
-use crate::http::lake::small_files::add_file;
-use crate::http::lake::{NEW_YEAR_MS, roomy};
+use crate::http::harness::{ForwardClock, answer, client, in_time, pause};
+use crate::http::lake::NEW_YEAR_MS;
+use crate::http::lake::small_files::{add_file, early_in_a_day};
 use crate::http::process::Running;
 
+/// The files of a node that started [`early_in_a_day`] are old enough for this.
 const CLASSES: &str = r#"lake.storage_class={ 1d = "GLACIER_IR" }"#;
 /// The folders of the two files in each test.
 const DECEMBER: &str = "month=2025-12";
@@ -28,6 +30,7 @@ pub(super) const ARCHIVED: &str = "archived";
 pub(super) enum Fault {
     None,
     DecemberIsArchived,
+    DecemberIsNew,
     RefusesClasses,
 }
 
@@ -48,7 +51,10 @@ pub(super) async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receive
         let refusal = |status: StatusCode, code: &str| {
             (status, format!("<Error><Code>{code}</Code></Error>")).into_response()
         };
-        let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
+        let is_new = month == Some(DECEMBER) && fault == Fault::DecemberIsNew;
+        let written =
+            if is_new { "Fri, 01 Jan 2100 00:00:00 GMT" } else { "Thu, 01 Jan 2026 00:00:00 GMT" };
+        let headers = [("etag", "\"1\""), ("last-modified", written)];
         std::future::ready(if dir.join(DELETED).exists() {
             refusal(StatusCode::NOT_FOUND, "NoSuchBucket")
         } else if has_class && fault == Fault::RefusesClasses {
@@ -109,11 +115,8 @@ async fn warnings(running: &Running) -> String {
 async fn an_object_that_cannot_be_read_keeps_no_other_file_waiting() {
     // December goes to a directory, so that it is not in the node's cache. January stays here.
     let lake = tempfile::tempdir().expect("a directory");
-    let mut node = TestNode::start_with(|config| {
-        roomy(config);
-        config.lake.url = lake.path().display().to_string();
-    })
-    .await;
+    let (mut node, _) = early_in_a_day().await;
+    node.config.lake.url = lake.path().display().to_string();
     add_file(&mut node, 1, NEW_YEAR_MS - 1).await;
     node.config.lake.url.clear();
     add_file(&mut node, 2, NEW_YEAR_MS).await;
@@ -129,7 +132,7 @@ async fn an_object_that_cannot_be_read_keeps_no_other_file_waiting() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_storage_class_is_postponed_and_shown_in_health() {
     let lake = tempfile::tempdir().expect("a directory");
-    let mut node = TestNode::start_with(roomy).await;
+    let (mut node, _) = early_in_a_day().await;
     add_file(&mut node, 1, NEW_YEAR_MS - 1).await;
     add_file(&mut node, 2, NEW_YEAR_MS).await;
     node.stop().await;
@@ -147,9 +150,8 @@ async fn a_refused_storage_class_is_postponed_and_shown_in_health() {
 async fn a_node_without_the_setting_leaves_files_in_their_storage_class() {
     let lake = tempfile::tempdir().expect("a directory");
     let (url, mut uploads) = bucket(lake.path().to_owned(), Fault::None).await;
-    let mut node = TestNode::start_with(roomy).await;
+    let (mut node, clock) = early_in_a_day().await;
     add_file(&mut node, 1, NEW_YEAR_MS).await;
-    let january_days = (node.node().app().now_ms() - NEW_YEAR_MS) / DAY_MS;
     node.stop().await;
     let running = serve(&node, &url, &[CLASSES]);
     expect_uploads(&mut uploads, &[(JANUARY, false), (JANUARY, true)]).await;
@@ -157,6 +159,7 @@ async fn a_node_without_the_setting_leaves_files_in_their_storage_class() {
     drop(running);
 
     // A new file shows when uploads have begun. January's turn comes right after it.
+    clock.advance(ForwardClock::new().wall_ms() - clock.wall_ms());
     node.restart_with(|_| {}).await;
     add_file(&mut node, 2, NEW_YEAR_MS - 20 * DAY_MS).await;
     node.stop().await;
@@ -166,9 +169,20 @@ async fn a_node_without_the_setting_leaves_files_in_their_storage_class() {
     audit(&running).await;
     drop(running);
 
-    // That node may have ended too soon to do harm. This one has no class for January either, and
-    // must pass it over to reach December, because files take turns in the order of their arrival.
-    let classes = format!(r#"lake.storage_class={{ {}d = "GLACIER_IR" }}"#, january_days + 10);
-    let _running = serve(&node, &url, &[&classes]);
+    // Had January lost its class, it would get it again before December, which arrived later.
+    let _running = serve(&node, &url, &[r#"lake.storage_class={ 0s = "GLACIER_IR" }"#]);
     expect_uploads(&mut uploads, &[(DECEMBER, true)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_has_not_settled_is_passed_over() {
+    let lake = tempfile::tempdir().expect("a directory");
+    let (mut node, _) = early_in_a_day().await;
+    add_file(&mut node, 1, NEW_YEAR_MS - 1).await;
+    add_file(&mut node, 2, NEW_YEAR_MS).await;
+    node.stop().await;
+
+    let (url, mut uploads) = bucket(lake.path().to_owned(), Fault::DecemberIsNew).await;
+    let _running = serve(&node, &url, &[CLASSES]);
+    expect_uploads(&mut uploads, &[(DECEMBER, false), (JANUARY, false), (JANUARY, true)]).await;
 }
