@@ -278,7 +278,7 @@ fn days_that_are_rolled_up_after_their_deletion_are_deleted_too() {
         push(&mut state, &encode_batches(arrived_ms, &[encode(&events, 1)]));
         push(&mut state, &encode_tick(now_ms));
         assert_eq!(expire(&mut state, 30), [1, 1], "they are not rolled up yet");
-        for hour in 1..4 {
+        for hour in 1..5 {
             push(&mut state, &encode_tick(now_ms + hour * HOUR_MS));
         }
         assert_eq!(expire(&mut state, 90), [1, 1], "a raised retention keeps them");

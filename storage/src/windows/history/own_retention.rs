@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::history::{HistoryFile, OfMetric};
 use tallymesh_protocol::key::{KeyView, MetricKind};
-use tallymesh_protocol::time::{DAY_MS, Grain};
+use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS};
 
 use super::FileKeys;
 use crate::checksum;
@@ -19,6 +19,9 @@ use crate::windows::{
 const AT_ONCE_MS: i64 = DAY_MS;
 /// Longest time for which an expired partition is kept for running queries.
 const DELAY_MS_MAX: i64 = DAY_MS;
+/// Late days are left alone for this long after a write, so that a running import does not cause a
+/// deletion for each of its writes.
+const LATE_QUIET_MS: i64 = MINUTE_MS;
 /// Marker in the name of a history file that was rewritten without some metrics. It comes before
 /// the suffix.
 const MARK: &str = "-without";
@@ -174,9 +177,11 @@ impl WindowStore {
         self.levels[Grain::Day as usize].iter().filter_map(move |(start_ms, partition)| {
             let end_ms = start_ms + partition_span_ms(Grain::Day);
             let is_late = end_ms <= before_ms && partition.last_write_ms >= end_ms + DELAY_MS_MAX;
+            let is_quiet =
+                partition.last_write_ms.saturating_add(LATE_QUIET_MS) <= self.log_time_ms;
             let keys =
                 partition.blocks.iter().flat_map(|stored| stored.block.columns().keys.iter());
-            is_late.then_some((end_ms, keys.map(|key| key.to_native())))
+            (is_late && is_quiet).then_some((end_ms, keys.map(|key| key.to_native())))
         })
     }
 
