@@ -119,6 +119,16 @@ impl Named {
     }
 }
 
+/// What was known of a shard when a listing began.
+#[derive(Clone, Copy)]
+struct ListingStart {
+    listed_ms: i64,
+    /// Whether it had deleted all that the cluster had agreed to delete.
+    is_current: bool,
+    /// Its latest loss.
+    loss: Option<u32>,
+}
+
 /// The folders that shards write to. People put their own files beside those, and copies of them.
 struct TableFolders(BTreeSet<String>);
 
@@ -338,8 +348,13 @@ impl History {
         for (named, _) in seen.values() {
             all_folders.0.extend(named.folders.0.iter().cloned());
         }
-        let is_orphan = |shard: ShardId, name: &str, _| {
-            seen.get(&shard).is_some_and(|(named, _)| named.is_orphan(name, &folders))
+        let loss_of = |shard: &ShardId| Some((*shard, router.agreed().losses().latest_of(*shard)?));
+        let losses: BTreeMap<ShardId, u32> = led.iter().filter_map(loss_of).collect();
+        let is_orphan = |shard: ShardId, name: &str, _| match seen.get(&shard) {
+            // Its tenants may have been lost with it, and be created again later.
+            Some((named, _)) if losses.contains_key(&shard) => !named.has(name),
+            Some((named, _)) => named.is_orphan(name, &folders),
+            None => false,
         };
         let listing = store.list_tables(&all_folders.0, &is_orphan, ORPHANS_MAX).await;
         let failure = match &listing {
@@ -350,8 +365,9 @@ impl History {
         let mut listing = listing?;
         let mut outcome = failure.map_or(Ok(()), Err);
         for (&shard, &(_, is_current)) in &seen {
-            let recorded =
-                self.record_orphans(store, router, shard, &mut listing, is_current, now_ms).await;
+            let start =
+                ListingStart { listed_ms: now_ms, is_current, loss: losses.get(&shard).copied() };
+            let recorded = self.record_orphans(store, router, shard, &mut listing, start).await;
             // One list that cannot be read or written must not keep the others.
             outcome = outcome.and(recorded);
         }
@@ -366,37 +382,39 @@ impl History {
         outcome
     }
 
-    /// Records what a listing that began at `listed_ms` has found. `is_current` says whether the
-    /// shard had by then deleted all that the cluster had agreed to delete.
+    /// Records what a listing has found of a shard.
     async fn record_orphans(
         &self,
         store: &Store,
         router: &ShardRouter,
         shard: ShardId,
         listing: &mut Listing,
-        is_current: bool,
-        listed_ms: i64,
+        ListingStart { listed_ms, is_current, loss }: ListingStart,
     ) -> Result<(), String> {
         let before = self.sweeps.load(store, shard).await?;
         // Read the shard's file names again, so that files added in between are never deleted.
         let Some(named) = look(router, shard, Named::of).await else { return Ok(()) };
-        let loss = router.agreed().losses().latest_of(shard);
+        if loss != router.agreed().losses().latest_of(shard) {
+            return Ok(());
+        }
         let mut found = listing.names.remove(&shard).unwrap_or_default();
         let is_complete = listing.unlisted.is_empty();
         // The first list after a loss has to name all files that must be spared.
-        if before.predates(loss) && !is_complete {
-            return Ok(());
-        }
-        if before.predates(loss) && found.len() >= ORPHANS_MAX {
+        if before.predates(loss) && (listing.is_by_table || found.len() >= ORPHANS_MAX) {
             tracing::warn!(
                 %shard,
-                "too many files may hold lost events to list them: none of the shard's files is \
+                "cannot list all files that may hold lost events: none of the shard's files is \
                  deleted until the loss is dismissed"
             );
             return Ok(());
         }
         found.extend(before.names().filter(|name| listing.doubt_about(name).is_some()).cloned());
-        found.retain(|name| !named.has(name));
+        if before.predates(loss) {
+            found.retain(|name| !named.has(name));
+        } else {
+            let folders = TableFolders::of(router);
+            found.retain(|name| named.is_orphan(name, &folders));
+        }
         let orphans = before.after_sweep(found, loss, listed_ms);
         self.sweeps.undeleted.lock().keep_listed(shard, &orphans);
         if is_current && is_complete {

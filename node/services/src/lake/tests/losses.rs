@@ -59,6 +59,10 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
     assert_eq!(other.history.sees_store(&other.router).await, Ok(false), "it was left behind");
     assert!(other.history.check_fence().is_err() && history.check_fence().is_ok());
 
+    let of_lost_tenant = folder.join("shop/events/data/1-2.parquet");
+    std::fs::create_dir_all(folder.join("shop/events/data")).expect("creates");
+    std::fs::write(&of_lost_tenant, "").expect("writes");
+
     // A listing that misses the file must not decide what is spared.
     let (table, away) = (folder.join("default/rollups_1d"), store.path().join("away"));
     std::fs::rename(&table, &away).expect("moves");
@@ -79,6 +83,10 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
         !orphan.exists()
     })
     .await;
+    nodes[0].send_as(Tenant::new("shop"), 0..16, nodes[0].now_ms()).await;
+    sweep().await;
+    sweep().await;
+    assert!(of_lost_tenant.exists(), "its tenant is back");
     assert!(folder.join(LOST).exists(), "the last copy was deleted");
 
     router.change(&by, Loss::dismiss(1, &by, 0)).await.expect("dismissed");
