@@ -231,9 +231,13 @@ impl<'a> Vault<'a> {
         for id in &all {
             needed.extend(self.read(id).await?.pieces().map(|piece| piece.0.clone()));
         }
-        // Those that could not be deleted before are the oldest, so they come last.
-        let names = old.iter().rev().map(|id| self.name_of(id)).collect();
-        let (deleted, of_manifests) = delete_each(names, &delete).await;
+        let mut names: Vec<String> = old.iter().map(|id| self.name_of(id)).collect();
+        let (mut deleted, _) = delete_each(names.clone(), &delete).await;
+        // A lock for some time keeps the newest backups, and holds come to keep the oldest.
+        names.retain(|name| !deleted.contains(name));
+        names.reverse();
+        let (newer, of_manifests) = delete_each(names, &delete).await;
+        deleted.extend(newer);
         if deleted.is_empty() {
             // Where nothing may be deleted, there are ever more manifests to read.
             of_manifests.clone()?;
@@ -316,7 +320,7 @@ mod tests {
         let place = &Place::open(&dir.path().display().to_string()).unwrap();
         let vault = Vault::new(place, "c");
         // Each backup has one piece, with the same name as itself.
-        for id in (10..=22).map(|number| number.to_string()) {
+        for id in (8..=22).map(|number| format!("{number:02}")) {
             let manifest = serde_json::json!({
                 "id": id, "made_ms": 0, "cluster_id": "c", "cluster": "", "node": "",
                 "new_bytes": 0, "metadata": [[id, 0]], "shards": [],
