@@ -76,8 +76,11 @@ impl Queue {
             return;
         }
         let due = self.files.iter().filter(|(_, failure)| !failure.pause.lasts(now_ms));
-        let oldest = due.min_by_key(|(_, failure)| failure.pause.from_ms);
-        if let Some(name) = oldest.map(|(name, _)| name.clone()) {
+        // By the share of their pause, so that a short outage does not cost as much as an archive.
+        let overdue = due.max_by_key(|(_, Failure { pause, .. })| {
+            now_ms.saturating_sub(pause.from_ms).saturating_mul(1_000) / pause.length_ms.max(1)
+        });
+        if let Some(name) = overdue.map(|(name, _)| name.clone()) {
             self.files.remove(&name);
             self.hold = Pause { from_ms: now_ms, length_ms: RELEASE_EVERY_MS };
         }
@@ -229,6 +232,19 @@ impl Urgent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_pause_does_not_queue_behind_long_ones() {
+        let mut queue = Queue::default();
+        for (name, hour, length_ms) in
+            [("archived", 0, STORED_PAUSE_MS), ("outage", 6, RECHECK_MS), ("new", 7, RECHECK_MS)]
+        {
+            let pause = Pause { from_ms: hour * HOUR_MS, length_ms };
+            queue.add(name.to_owned(), Failure { pause, why: String::new() });
+        }
+        queue.release(7 * HOUR_MS);
+        assert_eq!(Vec::from_iter(queue.files.into_keys()), ["archived", "new"]);
+    }
 
     #[test]
     fn many_failing_files_take_turns_and_are_all_released_once_failures_end() {
