@@ -294,7 +294,7 @@ pub(super) fn footer(receipt: &JourneyReceipt) -> String {
         parts.push(
             "INCOMPLETE: some of these events were lost, or had more properties than can be kept, \
              or logins outside the range are unknown (query.login_reach), or there are too many \
-             groups (__other__)"
+             groups (__other__), or their sampling is unknown"
                 .to_owned(),
         );
     }

@@ -207,9 +207,10 @@ async fn csv(client: &Client, args: &QueryArgs) -> Result<(), CliError> {
         let page = response.text().await.map_err(|e| client.transport_error(&e))?;
         print_text(if is_first { &page } else { without_header(&page) })?;
         let receipt = receipt.and_then(|text| serde_json::from_str::<Receipt>(&text).ok());
-        if let Some(receipt) = receipt.filter(|receipt| {
-            is_first && (!receipt.complete || receipt.rounded || receipt.other_share > 0.0)
-        }) {
+        // Each page has its own receipt: a shard may fail, or a percentile be further off.
+        if let Some(receipt) = receipt
+            && (!receipt.complete || receipt.rounded || receipt.other_share > 0.0)
+        {
             eprintln!("{}", footer(&receipt));
         }
         let Some(cursor) = cursor else { return Ok(()) };
@@ -399,7 +400,7 @@ fn footer(receipt: &Receipt) -> String {
         }
         (false, true) => {
             "INCOMPLETE: the range begins before the retention, or events exceed a limit or lack \
-             profiles"
+             profiles, or their sampling is unknown"
                 .to_owned()
         }
         (false, false) => {
