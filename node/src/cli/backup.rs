@@ -61,7 +61,7 @@ struct MakeArgs {
     /// Only show how much would be copied
     #[arg(long)]
     dry_run: bool,
-    /// Go on without history files that the cluster has lost; later backups then do so, too, for
+    /// Go on without history files that are lost or archived; later backups then do so, too, for
     /// the same files
     #[arg(long)]
     allow_missing: bool,
@@ -251,7 +251,7 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
     let took_s = backup["took_ms"].as_f64().unwrap_or_default() / 1e3;
     let state = match backup["missing_files"].as_u64().unwrap_or_default() {
         0 => "is complete".to_owned(),
-        files => format!("lacks {files} history files that the cluster has lost"),
+        files => format!("lacks {files} history files that are lost or archived"),
     };
     print_line(format!(
         "Backup {} {state}: {events} events in {}, of which {} were new. Node {} wrote it to {} in \

@@ -2847,7 +2847,7 @@ export interface components {
             made: string;
             /**
              * Format: int64
-             * @description Number of history files that it lacks, because the cluster had lost them.
+             * @description Number of history files that it lacks, because they were lost or archived.
              */
             missing_files: number;
             /**
@@ -2895,7 +2895,7 @@ export interface components {
         /** @description Where to store the backup. */
         BackupRequest: {
             /**
-             * @description Go on without history files that the cluster has lost. Later backups to the same destination
+             * @description Go on without history files that are lost or archived. Later backups to the same destination
              *     go on without the same files.
              */
             allow_missing?: boolean;

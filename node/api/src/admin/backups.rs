@@ -101,7 +101,7 @@ pub struct Backup {
     new_bytes: u64,
     /// Whether it is encrypted with the key in `backup.key_file`.
     encrypted: bool,
-    /// Number of history files that it lacks, because the cluster had lost them.
+    /// Number of history files that it lacks, because they were lost or archived.
     missing_files: u64,
 }
 
@@ -129,7 +129,7 @@ struct BackupRequest {
     /// Only compute the size, without copying anything.
     #[serde(default)]
     dry_run: bool,
-    /// Go on without history files that the cluster has lost. Later backups to the same destination
+    /// Go on without history files that are lost or archived. Later backups to the same destination
     /// go on without the same files.
     #[serde(default)]
     allow_missing: bool,

@@ -29,7 +29,7 @@ pub struct Made {
     /// Whether a key is needed to read it.
     #[serde(default)]
     pub is_encrypted: bool,
-    /// Number of history files that it lacks, because the cluster had lost them.
+    /// Number of history files that it lacks, because they were lost or archived.
     #[serde(default)]
     pub missing_files: u64,
     /// Why old backups were not deleted afterwards, or what would delay a restore.
