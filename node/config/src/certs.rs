@@ -118,20 +118,20 @@ impl CertsDir {
         clock: &dyn Clock,
     ) -> Result<(Issuer<'static, KeyPair>, FileStatus), CertsError> {
         let (cert_path, key_path) = (self.dir.join(CA), self.dir.join(CA_KEY));
-        if key_path.exists() {
+        if may_exist(&key_path) {
             let text = fs::read_to_string(&key_path)
                 .map_err(|error| CertsError::Io { path: key_path.clone(), error })?;
             let key = KeyPair::from_pem(&text)
                 .map_err(|error| CertsError::CaKey { path: key_path, error })?;
             let params = ca_params(&key)?;
-            if !cert_path.exists() {
+            if !may_exist(&cert_path) {
                 // An earlier call was interrupted after writing the key but before writing the
                 // certificate.
                 write(&cert_path, &self_signed(params.clone(), &key, clock)?.pem(), EVERYBODY)?;
             }
             return Ok((Issuer::new(params, key), FileStatus::Kept));
         }
-        if cert_path.exists() {
+        if may_exist(&cert_path) {
             return Err(CertsError::CaWithoutKey(cert_path));
         }
         let key = KeyPair::generate()?;
@@ -149,7 +149,7 @@ impl CertsDir {
     ) -> Result<NodeFiles, CertsError> {
         let (cert, key) =
             (self.dir.join(format!("{node}.pem")), self.dir.join(format!("{node}-key.pem")));
-        let status = match (cert.exists() && key.exists(), self.renew) {
+        let status = match (may_exist(&cert) && may_exist(&key), self.renew) {
             (true, false) => FileStatus::Kept,
             (true, true) => FileStatus::Renewed,
             (false, _) => FileStatus::New,
@@ -190,7 +190,7 @@ pub fn admin_key(dir: &Path) -> Result<(PathBuf, FileStatus), CertsError> {
 
 fn secret(dir: &Path, name: &str) -> Result<(PathBuf, FileStatus), CertsError> {
     let path = dir.join(name);
-    if path.exists() {
+    if may_exist(&path) {
         return Ok((path, FileStatus::Kept));
     }
     let mut random = [0; SECRET_BYTES];
@@ -198,6 +198,12 @@ fn secret(dir: &Path, name: &str) -> Result<(PathBuf, FileStatus), CertsError> {
     let text = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(random);
     write(&path, &format!("{text}\n"), OWNER_ONLY)?;
     Ok((path, FileStatus::New))
+}
+
+/// Unlike [`Path::exists`], true if the file system fails or a link leads nowhere for now: a secret
+/// that is replaced cannot be made again.
+fn may_exist(path: &Path) -> bool {
+    !path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
 }
 
 /// Allows only characters that need no quoting in file names, shells and certificates.

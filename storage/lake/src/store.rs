@@ -348,15 +348,20 @@ impl Lake {
                 lake.downloads.throttle();
             }
             let bytes = read?;
-            let bytes = lake.blocking(&file, |lake, file| lake.keep(file, bytes)).await?;
+            let replace = |lake: &Self, file: &HistoryFile| {
+                lake.forget_kept(&file.name);
+                lake.keep(file, bytes)
+            };
+            let bytes = lake.blocking(&file, replace).await?;
             Ok(claim.insert(bytes).clone())
         });
         self.joined(task).await?
     }
 
-    /// The cached content of a file if it is intact. A damaged copy is removed from the cache.
+    /// The cached content of a file if it is intact. A damaged copy is removed from the cache. One
+    /// that cannot be read now stays until it is replaced, because it may be the last.
     fn kept_whole(&self, file: &HistoryFile) -> Option<Bytes> {
-        let whole = self.kept(file).filter(|bytes| is_whole(file, bytes));
+        let whole = Some(self.kept(file)?).filter(|bytes| is_whole(file, bytes));
         if whole.is_none() {
             self.forget_kept(&file.name);
         }

@@ -98,3 +98,10 @@ fn names_that_would_be_other_files_are_refused() {
     }
     assert!(!certs.dir.exists(), "nothing was made");
 }
+
+#[test]
+fn a_secret_on_a_volume_that_is_away_is_not_replaced() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::os::unix::fs::symlink("unmounted/cookie", dir.path().join(COOKIE)).expect("links");
+    assert!(cookie(dir.path()).expect("keeps it").0.is_symlink());
+}

@@ -90,6 +90,20 @@ fn a_damaged_cached_file_is_detected_and_fetched_again() {
 }
 
 #[test]
+fn the_last_copy_of_a_file_outlasts_a_lack_of_descriptors() {
+    block_on(async {
+        let (disk, inner) = (SimDisk::new(), Arc::new(InMemory::new()));
+        let lake = lake(inner.clone(), &disk, 1 << 20);
+        let file = one_stored(&lake).await.1.file.clone();
+        inner.delete(&format!("cluster/{}", file.name).into()).await.expect("deletes");
+        disk.lack_descriptors(true);
+        assert!(lake.fetch(&file).await.is_err());
+        disk.lack_descriptors(false);
+        lake.fetch(&file).await.expect("it is still cached");
+    });
+}
+
+#[test]
 fn a_lost_object_is_put_back_only_from_an_intact_cached_copy() {
     block_on(async {
         let (disk, inner) = (SimDisk::new(), Arc::new(InMemory::new()));
