@@ -8,6 +8,7 @@ import { alertSearchSchema } from "./pages/alerts/edit/draft";
 import { questionSchema } from "./pages/explore/question";
 import { journeySchema } from "./pages/journeys/question";
 import { sqlSearchSchema } from "./pages/sql/question";
+import { parseSearch } from "./search/parseSearch";
 import { boardSchema, shownSchema, viewSchema } from "./search/view";
 import { NotFound, Shell } from "./shell/Shell";
 
@@ -136,6 +137,7 @@ export const router = createRouter({
     schemas,
     keys,
   ]),
+  parseSearch,
   defaultPreload: "intent",
   scrollRestoration: true,
 });

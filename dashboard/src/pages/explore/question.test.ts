@@ -233,3 +233,8 @@ describe("what is drawn", () => {
     ]);
   });
 });
+
+it("keeps a person's id, however long", () => {
+  const user = "u".repeat(256);
+  expect(questionSchema.parse({ user }).user).toBe(user);
+});

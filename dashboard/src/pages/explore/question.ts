@@ -101,7 +101,8 @@ export const questionSchema = viewSchema.extend({
   events: z.literal(true).optional().catch(undefined),
   /** Narrows those events to the ones containing a text, or to one person. */
   search: z.string().max(200).optional().catch(undefined),
-  user: writtenSchema(200),
+  // An id is never dropped for its length, since that would list everybody's events.
+  user: writtenSchema(Number.POSITIVE_INFINITY),
 });
 export type Question = z.infer<typeof questionSchema>;
 
