@@ -103,3 +103,13 @@ test("By takes a property that the latest events do not have", async ({ page, un
   await page.getByRole("button", { name: "Filter", exact: true }).click();
   await expect(page.getByLabel("Dimension")).toContainText("coupon");
 });
+
+test("a 64-bit id keeps its digits, in a link and in a property", async ({ page, untouched }) => {
+  const id = "1234567890123456789";
+  await page.request.post(`${untouched.url}/v1/events`, {
+    headers: { "content-type": "application/json" },
+    data: `[{"event":"buy","user_id":"${id}","properties":{"order":${id}}},{"event":"buy"}]`,
+  });
+  await page.goto(`${untouched.url}/explore?events=true&user=${id}`);
+  await expect(listed(page)).toHaveText([new RegExp(`order: ${id}.*"order": ${id}`, "s")]);
+});

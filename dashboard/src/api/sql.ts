@@ -1,6 +1,7 @@
 // Runs SQL statements, fetches the schema of the tables, and lists and saves named queries.
 import { Problem, problemOf } from "@tallymesh/react";
 import { z } from "zod";
+import { keepDigits } from "../lib/longInteger";
 import { request } from "./client/request";
 import { authorization } from "./client/session";
 
@@ -44,12 +45,17 @@ export const sqlSchema = (signal?: AbortSignal) =>
   request("/v1/sql/schema", sqlSchemaSchema, signal ? { signal } : {});
 
 export const askSql = (query: string, parameters: Values, signal?: AbortSignal) =>
-  request("/v1/sql", rowsSchema, {
-    method: "POST",
-    headers: json,
-    body: JSON.stringify({ query, parameters, max_rows: ROWS_MAX }),
-    ...(signal ? { signal } : {}),
-  });
+  request(
+    "/v1/sql",
+    rowsSchema,
+    {
+      method: "POST",
+      headers: json,
+      body: JSON.stringify({ query, parameters, max_rows: ROWS_MAX }),
+      ...(signal ? { signal } : {}),
+    },
+    keepDigits,
+  );
 
 /** Fetches all rows as a file. */
 export async function sqlFile(query: string, parameters: Values): Promise<Blob> {

@@ -7,12 +7,17 @@ export async function request<T>(
   path: string,
   schema: z.ZodType<T>,
   init: RequestInit = {},
+  reviver?: Parameters<typeof JSON.parse>[1],
 ): Promise<T> {
   const given = init.headers as Record<string, string> | undefined;
-  const { response, body } = await fetchJson(path, {
-    ...init,
-    headers: { ...authorization(), ...given },
-  });
+  const { response, body } = await fetchJson(
+    path,
+    {
+      ...init,
+      headers: { ...authorization(), ...given },
+    },
+    reviver,
+  );
   // An unhealthy node reports its health with status 503.
   if (!response.ok && !healthSchema.safeParse(body).success) {
     const problem = problemOf(response, body);

@@ -1,5 +1,6 @@
 // Fetches raw events page by page, and finds out which properties a metric's events have.
 import { z } from "zod";
+import { keepDigits, numberOf } from "../../lib/longInteger";
 import { request } from "../client/request";
 
 export const eventsSchema = z.object({
@@ -15,7 +16,7 @@ export const eventsSchema = z.object({
       source: z.string().optional(),
       device_type: z.string().optional(),
       country_code: z.string().optional(),
-      value: z.number().optional(),
+      value: z.preprocess(numberOf, z.number()).optional(),
       weight: z.number().optional(),
       schema_version: z.string().optional(),
       properties: z.record(z.string(), z.unknown()).optional(),
@@ -41,6 +42,7 @@ export const events = (asked: string, cursor: string | null, signal?: AbortSigna
     `/v1/events?${asked}${cursor ? `&cursor=${encodeURIComponent(cursor)}` : ""}`,
     eventsSchema,
     signal ? { signal } : {},
+    keepDigits,
   );
 
 /**
@@ -77,7 +79,7 @@ export async function saidBy(metric: string, signal?: AbortSignal): Promise<Said
   const all = page.data.flatMap((event) => Object.entries(event.properties ?? {}));
   const names = [...new Set(all.map(([name]) => name))].sort();
   const isNumber = (name: string) =>
-    all.every(([other, value]) => other !== name || typeof value === "number");
+    all.every(([other, value]) => other !== name || numberOf(value) !== null);
   return { names, numbers: names.filter(isNumber) };
 }
 

@@ -28,6 +28,7 @@ const REQUEST_TIMEOUT_MS = 35_000;
 export async function fetchJson(
   url: string,
   init: RequestInit = {},
+  reviver?: Parameters<typeof JSON.parse>[1],
 ): Promise<{ response: Response; body: unknown }> {
   const timeout = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   try {
@@ -37,7 +38,7 @@ export async function fetchJson(
       : timeout;
     const response = await fetch(url, { ...init, signal });
     const text = await response.text();
-    return { response, body: parsed(text) };
+    return { response, body: parsed(text, reviver) };
   } catch (error) {
     if (init.signal?.aborted) throw error;
     throw new Unreachable(error);
@@ -50,9 +51,9 @@ export function problemOf({ status, statusText }: Response, body: unknown): Prob
   );
 }
 
-export function parsed(text: string): unknown {
+export function parsed(text: string, reviver?: Parameters<typeof JSON.parse>[1]): unknown {
   try {
-    return JSON.parse(text);
+    return JSON.parse(text, reviver);
   } catch {
     return null;
   }

@@ -1,6 +1,7 @@
 // Chooses a chart for a result from its column types. The chart shows every row, and the table
 // beside it shows what the chart leaves out.
 import type { Rows } from "../../../api/sql";
+import { LongInteger, numberOf } from "../../../lib/longInteger";
 
 /** Maximum number of lines that can be told apart. */
 const LINES_MAX = 8;
@@ -33,8 +34,6 @@ export function msOf(value: unknown): number | null {
   return Number.isNaN(ms) ? null : ms;
 }
 
-const numberOf = (value: unknown): number | null => (typeof value === "number" ? value : null);
-
 export function pictureOf({ columns, rows }: Pick<Rows, "columns" | "rows">): Picture | null {
   const placesOf = (types: readonly string[]) =>
     columns.flatMap(({ type }, at) => (types.includes(type) ? [at] : []));
@@ -46,6 +45,8 @@ export function pictureOf({ columns, rows }: Pick<Rows, "columns" | "rows">): Pi
     columns.length - numbers.length - [time, text].filter((at) => at !== undefined).length;
   if (first === undefined || otherTimes.length || otherTexts.length || others > 0) return null;
   if (time !== undefined) return overTime(columns, rows, time, text, numbers);
+  // Bars and figures would print these rounded.
+  if (rows.flat().some((value) => value instanceof LongInteger)) return null;
   if (text !== undefined) {
     const bars = rows.map((row) => ({
       name: row[text] === null ? null : String(row[text]),
