@@ -2,7 +2,7 @@ import { useInfiniteQuery } from "@tanstack/react-query";
 import { X } from "lucide-react";
 import { type EventRecord, events, named } from "../../api/events/events";
 import { merged, useNewEvents } from "../../api/events/useNewEvents";
-import { clock, moment } from "../../lib/format";
+import { clock, moment, number } from "../../lib/format";
 import { LostNote } from "../../panels/LostNote";
 import { Panel } from "../../panels/Panel";
 import { Failed, Skeleton } from "../../panels/states";
@@ -59,7 +59,7 @@ export function Events({
       title={question.user ? `What ${question.user} did` : "The events themselves"}
       hint={
         question.user
-          ? aboutPerson(shown)
+          ? aboutPerson(shown, list.hasNextPage)
           : `${what ?? (name === "*" ? "Every event" : name)}, the newest first`
       }
       tz={tz}
@@ -110,7 +110,11 @@ export function Events({
             question.user && !question.search ? (
               <NobodyHere user={question.user} question={question} />
             ) : (
-              <p className="py-4 text-muted">There are none in this time.</p>
+              <p className="py-4 break-words text-muted">
+                {question.search
+                  ? `No event in this time contains “${question.search}”.`
+                  : "There are none in this time."}
+              </p>
             )
           ) : null}
           <ol aria-label="Events, the newest first" className="flex flex-col divide-y divide-line">
@@ -185,6 +189,9 @@ function Event({
       <div className="flex flex-wrap items-baseline gap-x-4">
         <span className="font-medium">{event.event}</span>
         <span className="min-w-0 flex-1 truncate text-xs text-muted">{place}</span>
+        {(event.weight ?? 1) === 1 ? null : (
+          <span className="text-xs text-muted">counts as {number(event.weight)} events</span>
+        )}
         {who ? (
           <button
             type="button"
@@ -213,7 +220,7 @@ function Event({
 }
 
 /** Sessions, devices and errors of one person, as far as their events are shown. */
-export function aboutPerson(shown: EventRecord[]): string {
+export function aboutPerson(shown: EventRecord[], hasMore: boolean): string {
   const sessions = new Set(shown.flatMap((event) => event.session_id ?? []));
   const devices = new Set(
     shown.map((event) => [...new Set([event.source, event.device_type])].filter(Boolean).join(" ")),
@@ -222,7 +229,7 @@ export function aboutPerson(shown: EventRecord[]): string {
   const of = (count: number, what: string) =>
     count ? `${count} ${what}${count === 1 ? "" : "s"}` : "";
   const parts = [
-    of(shown.length, "event"),
+    hasMore && shown.length ? `The latest ${of(shown.length, "event")}` : of(shown.length, "event"),
     of(sessions.size, "session"),
     [...devices].filter(Boolean).join(", "),
   ];

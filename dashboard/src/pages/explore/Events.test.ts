@@ -1,0 +1,44 @@
+import { QueryClient, QueryClientProvider } from "@tanstack/react-query";
+import { createElement } from "react";
+import { renderToStaticMarkup } from "react-dom/server";
+import { expect, it, vi } from "vitest";
+import { Events } from "./Events";
+import { eventsQuery, type Question } from "./question";
+
+vi.mock("../../api/events/useNewEvents", async (original) => ({
+  ...(await original<object>()),
+  useNewEvents: () => ({ events: [] }),
+}));
+vi.mock("../../panels/Panel", () => ({
+  Panel: ({ hint, children }: Record<string, unknown>) => [hint, children],
+}));
+
+const event = {
+  event: "move",
+  timestamp: "2026-01-01T00:00:00Z",
+  received: "2026-01-01T00:00:00Z",
+};
+
+function shown(question: Question, data: object[], cursor: string | null = null): string {
+  const client = new QueryClient();
+  client.setQueryData(["events", eventsQuery(question, "UTC")], {
+    pages: [{ data, cursor, receipt: {} }],
+    pageParams: [null],
+  });
+  const list = createElement(Events, { question, tz: "UTC", onChange: () => {} });
+  return renderToStaticMarkup(createElement(QueryClientProvider, { client }, list));
+}
+
+it("a person's summary says when it covers only the latest events", () => {
+  expect(shown({ user: "ada" }, [event, event], "more")).toMatch(/^The latest 2 events/);
+  expect(shown({ user: "ada" }, [event, event])).toMatch(/^2 events/);
+});
+
+it("a search without matches names its text", () => {
+  expect(shown({ search: "spring" }, [])).toContain("contains “spring”");
+});
+
+it("a weighted event says how many it counts as", () => {
+  expect(shown({}, [{ ...event, weight: 10 }])).toContain("counts as 10 events");
+  expect(shown({}, [event, { ...event, weight: 1 }])).not.toContain("counts as");
+});
