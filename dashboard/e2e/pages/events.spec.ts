@@ -91,7 +91,10 @@ test("By offers a property that nobody defined, and counts by it", async ({ page
   await expect(listed(page)).toHaveText([/plan: pro/, /plan: pro/]);
 });
 
-test("By takes a property that the latest events do not have", async ({ page, untouched }) => {
+test("By and Filter take a property that the latest events do not have", async ({
+  page,
+  untouched,
+}) => {
   const rare = { event: "order", coupon: "spring", timestamp: Date.now() - 60_000 };
   await untouched.send([rare, ...Array(100).fill({ event: "order" })] as never);
   await page.goto(`${untouched.url}/explore?metric=order&picture=breakdown`);
@@ -101,7 +104,12 @@ test("By takes a property that the latest events do not have", async ({ page, un
   await page.keyboard.press("Escape");
   await expect(page.getByRole("list", { name: "in order" })).toContainText("spring");
   await page.getByRole("button", { name: "Filter", exact: true }).click();
-  await expect(page.getByLabel("Dimension")).toContainText("coupon");
+  await page.getByRole("button", { name: "Dimension" }).click();
+  await expect(page.getByRole("option", { name: "coupon" })).toBeVisible();
+  await page.getByPlaceholder("Search").fill("properties.coupon");
+  await page.getByRole("option", { name: /^properties.coupon/ }).click();
+  await page.getByRole("option", { name: /^spring/ }).click();
+  await expect(page.getByRole("list", { name: "Filters" })).toContainText("coupon:spring");
 });
 
 test("a 64-bit id keeps its digits, in a link and in a property", async ({ page, untouched }) => {

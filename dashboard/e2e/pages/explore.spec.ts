@@ -176,7 +176,8 @@ test("a formula, a part of a text and a running total are asked for by typing an
 
   await page.goto(`${node.url}/explore?metric=page_view&picture=breakdown`);
   await page.getByRole("button", { name: "Filter", exact: true }).click();
-  await page.getByRole("combobox", { name: "Dimension" }).selectOption("country_code");
+  await page.getByRole("button", { name: "Dimension" }).click();
+  await page.getByRole("option", { name: /^country_code/ }).click();
   await page.getByPlaceholder("Type a value").fill("d");
   // The options are the values that contain a "d", in either case.
   await page.getByRole("option", { name: /^DE/ }).click();

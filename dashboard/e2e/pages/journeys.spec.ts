@@ -39,7 +39,8 @@ test("a step is filtered and an event excluded; in any order, rows are numbers o
   await page.goto(`${node.url}/journeys?steps=["feature_used","signup_started"]`);
   const rows = page.getByRole("list", { name: "Steps" }).getByRole("listitem");
   await page.getByRole("button", { name: "Filter step 1" }).click();
-  await page.getByLabel("Dimension").selectOption("feature");
+  await page.getByRole("button", { name: "Dimension" }).click();
+  await page.getByRole("option", { name: /^feature/ }).click();
   await page.getByRole("option", { name: /^export/ }).click();
   await expect(rows.first()).toHaveText(/feature_used \(feature is export\).*21 people/);
   await page.getByRole("button", { name: "Excluded: nothing" }).click();

@@ -1,4 +1,4 @@
-// Fetches raw events page by page, and finds out which properties a metric's events have.
+// Fetches raw events page by page.
 import { z } from "zod";
 import { keepDigits, numberOf } from "../../lib/longInteger";
 import { request } from "../client/request";
@@ -58,30 +58,3 @@ export function named(shown: EventRecord[]): [string, EventRecord][] {
     return [`${name} ${nth}`, event];
   });
 }
-
-/** How many events are sampled to discover properties. */
-const LOOKED_AT = 100;
-
-/** Properties, by name. */
-export interface Said {
-  names: string[];
-  /** The properties that are numeric. */
-  numbers: string[];
-}
-
-/** Returns the properties found in a metric's latest events. */
-export async function saidBy(metric: string, signal?: AbortSignal): Promise<Said> {
-  const page = await events(
-    new URLSearchParams({ metric, limit: String(LOOKED_AT) }).toString(),
-    null,
-    signal,
-  );
-  const all = page.data.flatMap((event) => Object.entries(event.properties ?? {}));
-  const names = [...new Set(all.map(([name]) => name))].sort();
-  const isNumber = (name: string) =>
-    all.every(([other, value]) => other !== name || numberOf(value) !== null);
-  return { names, numbers: names.filter(isNumber) };
-}
-
-export const propertiesOf = async (metric: string, signal?: AbortSignal): Promise<string[]> =>
-  (await saidBy(metric, signal)).names;

@@ -6,7 +6,7 @@ import { lazy, type ReactNode, Suspense, useCallback, useRef, useState } from "r
 import { isWhole } from "../../api/answers/completeness";
 import { useAnswer } from "../../api/answers/useAnswer";
 import { curl } from "../../api/client/session";
-import { saidBy } from "../../api/events/events";
+import { saidQuery } from "../../api/events/properties";
 import { allMetrics } from "../../api/metrics/metrics";
 import { openFrom, readFrom, widthOf } from "../../charts/axis";
 import { Chart } from "../../charts/Chart";
@@ -87,12 +87,7 @@ export function Explore() {
   const metric = known.find((m) => m.name === name);
   // Any event property can be queried without being defined. If raw events are not kept, there are
   // none to offer.
-  const said = useQuery({
-    queryKey: ["said", name],
-    queryFn: ({ signal }) => saidBy(name, signal),
-    refetchInterval: 60_000,
-    retry: false,
-  });
+  const said = useQuery({ ...saidQuery(name, question, tz), refetchInterval: 60_000 });
   const groups = question.group ?? [];
   const offered = dimensionsOf(metric?.dimensions, said.data?.names);
   const typed = groups.filter((group) => !offered.some(({ value }) => value === group));

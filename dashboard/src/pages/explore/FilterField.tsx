@@ -6,6 +6,7 @@ import { Filter as FilterIcon } from "lucide-react";
 import { Popover } from "radix-ui";
 import { useDeferredValue, useId, useState } from "react";
 import { reader } from "../../api/client/reader";
+import { Picker } from "../../components/Picker";
 import { short } from "../../lib/format";
 import { timeOf, type View } from "../../search/view";
 import { shownGroup } from "./question";
@@ -125,16 +126,14 @@ function Form({ metric, dimensions, view, tz, onAdd }: FilterFieldProps) {
   return (
     <div className="flex flex-col gap-2">
       <div className="flex gap-2">
-        <select
-          aria-label="Dimension"
-          value={dimension}
-          onChange={(e) => setDimension(e.target.value)}
-          className={`${field} flex-1`}
-        >
-          {dimensions.map((d) => (
-            <option key={d.value}>{d.value}</option>
-          ))}
-        </select>
+        <Picker
+          label="Dimension"
+          shown={dimension}
+          options={dimensions}
+          selected={[dimension]}
+          onToggle={setDimension}
+          typedHint="a property that the latest events do not have"
+        />
         <select
           aria-label="Condition"
           value={at}

@@ -1,7 +1,7 @@
 // The query form: metric or formula, aggregates, grouping and chart type. Each choice is stored in
 // the URL.
 import { Sigma, X } from "lucide-react";
-import type { Said } from "../../api/events/events";
+import type { Said } from "../../api/events/properties";
 import type { Metric } from "../../api/metrics/metrics";
 import { eventsFirst } from "../../components/matching";
 import { Picker } from "../../components/Picker";

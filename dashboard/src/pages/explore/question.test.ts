@@ -62,6 +62,7 @@ describe("the question in the address", () => {
       "country_code",
       "properties.country",
       "page",
+      "properties.source",
     ]);
     const own = ["properties.plan", "source"];
     expect(dimensionsOf(own, []).map(({ value }) => value)).toEqual(["event", ...own]);

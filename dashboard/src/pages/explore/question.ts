@@ -3,7 +3,8 @@
 import { type Answer, LIVE_ROWS_MAX, type MetricQuery, type Row } from "@tallymesh/react";
 import { z } from "zod";
 import { isWhole } from "../../api/answers/completeness";
-import type { Said } from "../../api/events/events";
+import { propertyInQuery } from "../../api/events/fieldNames";
+import type { Said } from "../../api/events/properties";
 import { SERIES_COLORS, type Series } from "../../charts/model";
 import { UNKNOWN } from "../../lib/format";
 import { rowsFor, stepFor, timeOf, type View, viewSchema, writtenSchema } from "../../search/view";
@@ -61,17 +62,6 @@ export const nameOfValue = (aggregate: string): string => aggregate.replace(/\(.
 export const addsUp = (aggregate: string): boolean => ADDITIVE.has(aggregate);
 /** Choices for how many groups are drawn separately; the rest become "other". */
 export const TOPS = [5, 10, 20] as const;
-/** Names reserved for event fields; a property with such a name needs the `properties.` prefix. */
-const FIELDS = new Set([
-  "event",
-  "event_name",
-  "device",
-  "country",
-  "value",
-  "user_id",
-  "session_id",
-  "anonymous_id",
-]);
 /** Maximum number of rows in an answer. */
 const ROWS_MAX = 100_000;
 /** A breakdown or table shows this many groups; what is downloaded has them all. */
@@ -208,10 +198,10 @@ const OF_EVENTS = ["source", "device_type", "country_code"];
 /** Returns what a metric can be grouped by: its dimensions and its events' properties. */
 export function dimensionsOf(own: string[] = OF_EVENTS, said: string[] = []) {
   const counted = [...new Set(["event", ...own])];
-  const names = new Set(counted.map((name) => name.replace(/^properties\./, "")));
-  // A property that shares its name with an event field needs the `properties.` prefix.
-  const asked = (name: string) => (FIELDS.has(name) ? `properties.${name}` : name);
-  const others = said.filter((name) => !names.has(name) && !OF_EVENTS.includes(name)).map(asked);
+  const names = new Set(counted);
+  const others = said
+    .map(propertyInQuery)
+    .filter((name) => !names.has(name) && !names.has(`properties.${name}`));
   // A metric without a country dimension can still be grouped by country while its raw events are
   // kept.
   const fields = said.length ? OF_EVENTS.filter((name) => !names.has(name)) : [];

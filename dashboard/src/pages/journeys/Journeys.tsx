@@ -117,16 +117,21 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
     ? journey.steps
     : proposedSteps(names).map((name) => stepOf(name));
   // People can be grouped by a property of any step, not only the first.
-  const said = useQueries({
-    queries: [...new Set(steps.map(eventIn))].map(propertiesQuery),
-    combine: (all) => all.map(({ data }) => data ?? []),
+  const { said, isLoading } = useQueries({
+    queries: [...new Set(steps.map(eventIn))].map((event) => propertiesQuery(event, journey, tz)),
+    combine: (all) => ({ said: all.map(({ data }) => data ?? []), isLoading: all[0]?.isLoading }),
   });
   const isLater =
     journey.by !== undefined && !DIMENSIONS.includes(journey.by) && !said[0]?.includes(journey.by);
   const asked = steps.length >= 2 ? funnelQuery(steps, { ...journey, by: undefined }, tz) : null;
   const funnel = useFunnel(asked);
   const estimate = useEstimate(asked, funnel.isFetched);
-  const byGroup = useFunnel(asked && journey.by ? funnelQuery(steps, journey, tz, isLater) : null);
+  // `isLater` is only a guess until the first step's properties are known.
+  const byGroup = useFunnel(
+    asked && journey.by && !(isLater && isLoading)
+      ? funnelQuery(steps, journey, tz, isLater)
+      : null,
+  );
   // Hide a previous answer that was grouped by another property.
   const groups = byGroup.data?.data.every(
     ({ group, rest }) =>

@@ -76,7 +76,7 @@ function Filters({
 }) {
   const { view, tz } = useView();
   const [event, filters] = [eventIn(step), filtersIn(step)];
-  const properties = useQuery(propertiesQuery(event)).data ?? [];
+  const properties = useQuery(propertiesQuery(event, view, tz)).data ?? [];
   return (
     <>
       {filters.map((filter) => (

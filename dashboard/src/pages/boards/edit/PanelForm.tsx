@@ -3,10 +3,11 @@ import { useQuery } from "@tanstack/react-query";
 import { Activity, ChartColumn, ChartLine, ChartPie, Hash, List, X } from "lucide-react";
 import { type ReactNode, useEffect, useRef, useState } from "react";
 import type { Asked, BoardPanel, Picture } from "../../../api/dashboards";
-import { saidBy } from "../../../api/events/events";
+import { saidQuery } from "../../../api/events/properties";
 import { allMetrics } from "../../../api/metrics/metrics";
 import { eventsFirst } from "../../../components/matching";
 import { Picker } from "../../../components/Picker";
+import { useView } from "../../../search/useView";
 import { AGGREGATES, aggregatesBy, dimensionsOf, nameInFormula } from "../../explore/question";
 import { filtersOf, listOf, titleOf, wantedBy } from "../questions";
 import { FilterForm } from "./FilterForm";
@@ -171,11 +172,8 @@ function Numbers({
     queryFn: ({ signal }) => allMetrics(signal),
   });
   const known = metrics.data?.metrics ?? [];
-  const said = useQuery({
-    queryKey: ["said", asked.metric || "*"],
-    queryFn: ({ signal }) => saidBy(asked.metric || "*", signal),
-    retry: false,
-  });
+  const { view, tz } = useView();
+  const said = useQuery(saidQuery(asked.metric || "*", view, tz));
   const dimensions = dimensionsOf(
     known.find(({ name }) => name === asked.metric)?.dimensions,
     said.data?.names,

@@ -1,8 +1,9 @@
 import { useMetrics } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import type { Dashboard } from "../../../api/dashboards";
-import { propertiesOf } from "../../../api/events/events";
+import { saidQuery } from "../../../api/events/properties";
 import { Picker } from "../../../components/Picker";
+import { useView } from "../../../search/useView";
 import { dimensionsOf } from "../../explore/question";
 import { spoken } from "../proposal/eventRoles";
 
@@ -16,18 +17,15 @@ export function VariablesForm({
   of: Variables;
   onChange: (variables: Variables) => void;
 }) {
-  const said = useQuery({
-    queryKey: ["properties", "*"],
-    queryFn: ({ signal }) => propertiesOf("*", signal),
-    retry: false,
-  });
+  const { view, tz } = useView();
+  const said = useQuery(saidQuery("*", view, tz));
   const chosen = of.map(({ dimension }) => dimension);
   return (
     <>
       <Picker
         label="Variables"
         shown={chosen.length ? chosen.join(", ") : "none"}
-        options={dimensionsOf(undefined, said.data ?? [])}
+        options={dimensionsOf(undefined, said.data?.names)}
         selected={chosen}
         isMany
         onToggle={(dimension) =>

@@ -27,7 +27,7 @@ const nameOf = (name: string | null) =>
  */
 export function Paths({ journey, names, tz, onChange }: PathsProps) {
   const answer = usePaths(pathsQuery(journey, tz));
-  const properties = useQuery(propertiesQuery(journey.start ?? "*")).data ?? [];
+  const properties = useQuery(propertiesQuery(journey.start ?? "*", journey, tz)).data ?? [];
   const [isTable, setTable] = useState(false);
   const receipt = answer.data && covered(answer.data.receipt, tz);
   const by = journey.by ?? "event";
