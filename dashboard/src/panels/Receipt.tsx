@@ -5,7 +5,7 @@ import { AlertTriangle, CircleCheck, Clock3 } from "lucide-react";
 import { Popover } from "radix-ui";
 import { FileLink } from "../components/FileLink";
 import { clock } from "../lib/format";
-import { isPartial, line, sentences, type Told } from "./receiptText";
+import { isPartial, line, sentences, type Told, unbroken } from "./receiptText";
 
 interface ReceiptProps {
   /** All answers that the panel uses. */
@@ -30,7 +30,7 @@ export function Receipt({ told, staleSinceMs, isLive, title, tz }: ReceiptProps)
         className={`tabular -mx-1 inline-flex items-center gap-1.5 rounded px-1 text-left decoration-dotted underline-offset-4 hover:underline ${isBad ? "text-warn" : "text-muted hover:text-ink"}`}
       >
         <Icon size={13} aria-hidden className={`shrink-0 ${isBad ? "" : "text-good"}`} />
-        <span>{[...(stale ? [stale] : []), line(told)].join(" · ")}</span>
+        <span>{[...(stale ? [stale] : []), unbroken(line(told))].join(" · ")}</span>
         <span className="sr-only">: receipt of {title}</span>
       </Popover.Trigger>
       <Popover.Content
@@ -54,7 +54,7 @@ export function Receipt({ told, staleSinceMs, isLive, title, tz }: ReceiptProps)
           {sentences(told, tz, isLive && !isStale).map(({ term, text }) => (
             <div key={text} className="contents">
               <dt className="text-muted">{term}</dt>
-              <dd className="break-words">{text}</dd>
+              <dd className="break-words">{term === "Exactness" ? unbroken(text) : text}</dd>
             </div>
           ))}
         </dl>

@@ -1,6 +1,6 @@
 import type { Receipt } from "@tallymesh/react";
 import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
-import { line, sentences, type Told } from "./receiptText";
+import { line, sentences, type Told, unbroken } from "./receiptText";
 
 const told = (receipt: Partial<Receipt> = {}, asked: Partial<Told["asked"]> = {}): Told => ({
   asked: { metric: "*", ...asked },
@@ -38,7 +38,7 @@ describe("the line under a panel", () => {
 
   it("understates neither a tiny share nor an unbounded error", () => {
     expect(line([told({ error: { p50: 1 }, sampled: 0.0001, other_share: 0.0002 })])).toBe(
-      "complete · 16 of 16 shards · p50 ± 100 % or more · < 0.1 % sampled · < 0.1 % in __other__ · 3 ms",
+      "complete · 16 of 16 shards · p50 ± 100 % or more (a value is too close to zero) · < 0.1 % sampled, which adds to the error · < 0.1 % in __other__ · 3 ms",
     );
   });
 
@@ -102,6 +102,16 @@ describe("what is behind it", () => {
     expect(said([told({ sampled: 0.1, error: { p50: 0.01 } })], "UTC", false)[2]).toBe(
       `${sampled} On top of that: p50 ± 1.0 %.`,
     );
+  });
+
+  it("does not claim every event for a sample", () => {
+    expect(said([told({ sampled: 0.1 })], "UTC", false)[1]).toBe(
+      "Counted: All 16 shards answered. Every event of that time that sampling kept is in it, once.",
+    );
+  });
+
+  it("keeps signs beside their numbers", () => {
+    expect(unbroken("p95 ± 1.0 % or")).toBe("p95 ±\u00a01.0\u00a0% or");
   });
 
   it("says how archived files come back", () => {

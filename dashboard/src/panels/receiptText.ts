@@ -20,7 +20,10 @@ function estimates(told: Told[]): [string, string][] {
       if (error > 0) errors.set(name, Math.max(error, errors.get(name) ?? 0));
     }
   }
-  return [...errors].map(([name, error]) => [name, plusMinus(error) ?? ""]);
+  return [...errors].map(([name, error]) => [
+    name,
+    `${plusMinus(error)}${error >= 1 ? " (a value is too close to zero)" : ""}`,
+  ]);
 }
 
 const largest = (told: Told[], of: (receipt: Receipt) => number) =>
@@ -60,7 +63,8 @@ export function line(told: Told[]): string {
   const rounded = estimates(told).map(([name, error]) => `${name} ${error}`);
   const other = largest(told, (r) => r.other_share);
   const kept = keptOf(told);
-  if (kept < 1) rounded.push(`${share(kept)} sampled`);
+  if (kept < 1)
+    rounded.push(`${share(kept)} sampled${rounded.length ? ", which adds to the error" : ""}`);
   if (other > 0) rounded.push(`${share(other)} in __other__`);
   // A partial answer is never exact, however precise the available part is.
   if (rounded.length === 0 && !isPartial(told)) rounded.push("exact");
@@ -76,6 +80,10 @@ export function line(told: Told[]): string {
   if (age >= OLD_MS) parts.push(`as of ${millis(age)} ago`);
   return [...parts, millis(largest(told, (r) => r.took_ms))].join(" · ");
 }
+
+/** Keeps `±` and `%` on the same line as their number. */
+export const unbroken = (text: string): string =>
+  text.replace(/ %|[±<] /g, (sign) => sign.replace(" ", "\u00a0"));
 
 const STEPS: Record<string, string> = {
   "1m": "per minute",
@@ -134,6 +142,10 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
       `${metric} from ${moment(Date.parse(from), tz)} to ${moment(Date.parse(to), tz)}. To count the events that are still kept: ${backfill}`,
   );
   const lost = lostOf(told).map((one) => lostInWords(one, tz));
+  const included =
+    keptOf(told) < 1
+      ? "Every event of that time that sampling kept"
+      : "Every acknowledged event of that time";
   const counted = isPartial(told)
     ? missing > 0
       ? `${answered} of ${count(asked, "shard")} answered. What the other ${missing === 1 ? "one has" : `${missing} have`} counted is missing here.`
@@ -142,7 +154,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
         : uncounted.length > 0
           ? "Events that arrived before the metric was defined are missing here."
           : "Some of what was acknowledged may be missing."
-    : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. Every acknowledged event of that time is in it, once.`;
+    : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. ${included} is in it, once.`;
   const exact = [exactness(told)];
   const other = largest(told, (r) => r.other_share);
   if (other > 0) {

@@ -1,6 +1,7 @@
 import { describe, expect, it } from "vitest";
 import { eventIn, filtersIn, isPlain, stepOf } from "../../api/journeys/steps";
 import {
+  covered,
   earlierQuery,
   funnelQuery,
   journeySchema,
@@ -116,4 +117,15 @@ describe("the page of journeys", () => {
       null,
     ]);
   });
+});
+
+it("an incomplete answer without a known cause does not claim that events are missing", () => {
+  const receipt = {
+    complete: false,
+    from: "2026-01-01T00:00:00Z",
+    shards: { asked: 2, answered: 2 },
+    kept_since: null,
+    sampled: 1,
+  };
+  expect(covered(receipt as never, "UTC").text).toContain("may be missing or sampled");
 });

@@ -143,7 +143,7 @@ export function covered(receipt: JourneyReceipt, tz: string): { text: string; is
     sampled < 1 && `of some of these events ${percent(sampled)} are kept`,
   ].filter((text) => text !== false);
   if (!receipt.complete && wrong.length === 0)
-    wrong.push("some events of this time are missing, or have too many groups");
+    wrong.push("some events of this time may be missing or sampled, or have too many groups");
   const told = [
     ...wrong,
     `people who began from ${moment(Date.parse(receipt.from), tz)} on`,
