@@ -304,9 +304,7 @@ export function Explore() {
         <div ref={drawn}>{body}</div>
         <KeepAsMetric
           answers={results}
-          query={queryString(
-            (!overTime ? groupsQuery : isGrouped ? seriesQuery : totalQuery)(question, tz),
-          )}
+          query={(!overTime ? groupsQuery : isGrouped ? seriesQuery : totalQuery)(question, tz)}
           onKept={(metric) => set({ metric })}
         />
         {rounded?.rounded ? (

@@ -1,3 +1,4 @@
+import { conditionOf, type MetricQuery, queryString } from "@tallymesh/react";
 import { useMutation, useQuery, useQueryClient } from "@tanstack/react-query";
 import { Pin } from "lucide-react";
 import { useState } from "react";
@@ -11,8 +12,7 @@ const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabl
 
 interface KeepAsMetricProps {
   answers: Result[];
-  /** The query in the form that `/v1/query` takes. */
-  query: string;
+  query: MetricQuery;
   onKept: (metric: string) => void;
 }
 
@@ -26,17 +26,19 @@ export function KeepAsMetric({ answers, query, onKept }: KeepAsMetricProps) {
   return (
     <div className="mt-2 flex flex-wrap items-center gap-2 text-xs text-muted">
       This was read out of the events themselves.
-      <button
-        type="button"
-        className="inline-flex items-center gap-1.5 rounded-md border border-line px-2 py-1 text-ink hover:bg-raised"
-        onClick={() => setOpen(true)}
-      >
-        <Pin size={13} aria-hidden /> Keep as a metric
-      </button>
+      {canBeKept(query) ? (
+        <button
+          type="button"
+          className="inline-flex items-center gap-1.5 rounded-md border border-line px-2 py-1 text-ink hover:bg-raised"
+          onClick={() => setOpen(true)}
+        >
+          <Pin size={13} aria-hidden /> Keep as a metric
+        </button>
+      ) : null}
       {isOpen ? (
         <Dialog label="Keep as a metric" onClose={() => setOpen(false)}>
           <Form
-            query={query}
+            query={queryString(query)}
             onDone={(metric) => {
               setOpen(false);
               onKept(metric);
@@ -46,6 +48,28 @@ export function KeepAsMetric({ answers, query, onKept }: KeepAsMetricProps) {
         </Dialog>
       ) : null}
     </div>
+  );
+}
+
+const IDS = ["user_id", "anonymous_id", "session_id"];
+
+/** Whether a metric could answer the query. The node decides this in `metric_for`. */
+export function canBeKept({
+  metric,
+  formula,
+  agg = [],
+  groupBy = [],
+  filters = [],
+}: MetricQuery): boolean {
+  if (formula !== undefined || agg.some((one) => /^(people|unique|users\()/.test(one)))
+    return false;
+  const conditions = filters.map(conditionOf);
+  const dimensions = [...groupBy, ...conditions.map(({ dimension }) => dimension)];
+  if (dimensions.some((name) => IDS.includes(name))) return false;
+  // A metric selects its events by name.
+  return (
+    metric !== "*" ||
+    conditions.some(({ dimension, isNot }) => !isNot && /^event(_name)?$/.test(dimension))
   );
 }
 
