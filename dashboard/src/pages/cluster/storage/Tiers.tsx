@@ -1,12 +1,18 @@
 import type { Cluster } from "../../../api/cluster/cluster";
 import { count, moment, number, UNKNOWN } from "../../../lib/format";
-import { backlog, filesToRewrite, size, type TierName, tierSums } from "./tierSums";
+import { backlog, filesToRewrite, size, type TierName, type TierSum, tierSums } from "./tierSums";
 
 const PLACES: Record<TierName, string> = {
   hot: "Memory and mapped files",
   warm: "Files beside the shards",
   cold: "History store",
 };
+
+/** Says what a tier's time is of: a block or a file may begin well before its first row. */
+function oldestOf({ name, of }: TierSum): string {
+  if (name !== "hot") return "file begins";
+  return of === "events" ? "arrived" : "block begins";
+}
 
 /** Shows where windows and raw events are stored, and why files have not reached the store. */
 export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
@@ -22,7 +28,7 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
       <table className="tabular w-full text-xs" aria-label="Windows and events by tier">
         <thead className="text-left text-muted">
           <tr>
-            {["Where", "Size", "Rows", "Since"].map((head) => (
+            {["Where", "Size", "Rows", "Oldest"].map((head) => (
               <th key={head} scope="col" className="py-1.5 pr-4 font-medium">
                 {head}
               </th>
@@ -36,7 +42,7 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
               <td className="py-1.5 pr-4">{size(tier.bytes)}</td>
               <td className="py-1.5 pr-4">{`${number(tier.rows)} ${tier.of}`}</td>
               <td className="py-1.5 pr-4">
-                {tier.from ? moment(Date.parse(tier.from), tz) : UNKNOWN}
+                {tier.from ? `${oldestOf(tier)} ${moment(Date.parse(tier.from), tz)}` : UNKNOWN}
               </td>
             </tr>
           ))}
