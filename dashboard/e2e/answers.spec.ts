@@ -109,6 +109,7 @@ test("a click on a day that is long ago shows its quarters of an hour, and one t
     node.url + explore({ metric: "ancient", range: "180d", picture: "bar", tz: "UTC" }),
   );
   await page.locator("main .recharts-bar-rectangle path").first().click();
+  await page.getByRole("dialog").getByRole("button", { name: "Zoom in" }).click();
   await expect(page).toHaveURL(
     new RegExp(`from=${encodeURIComponent(new Date(months).toISOString())}`),
   );

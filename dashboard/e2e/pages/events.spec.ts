@@ -1,4 +1,4 @@
-import type { Page } from "@playwright/test";
+import type { Locator, Page } from "@playwright/test";
 import { complaints, expect, test } from "../fixtures/node";
 import { seed } from "../fixtures/seed";
 
@@ -49,6 +49,63 @@ test("a bar, a point and a row of the overview open their events, by keyboard to
   await expect(page).toHaveURL(/from=.*to=/);
   await expect(dialog).toHaveCount(0);
   expect(wrong).toEqual([]);
+});
+
+test("a click in a panel or in Explore lists as many events as it shows", async ({
+  page,
+  untouched,
+}) => {
+  const startMs = Math.floor(Date.now() / 60_000 - 30) * 60_000;
+  const at = (minute: number) => new Date(startMs + minute * 60_000).toISOString();
+  const bought = (minutes: number[], skus: (string | null)[]) =>
+    minutes.flatMap((m) =>
+      skus.map((sku) => ({ event: "buy", timestamp: at(m), user_id: "ada", sku })),
+    );
+  await untouched.send([
+    ...bought([0, 1, 2], ["a", "a", "a", "a", null, null, null, "b", "c"]),
+    ...bought([-3, -2, -1], ["old"]),
+    { event: "noise", timestamp: at(1), sku: "a" },
+  ] as never);
+  const explore = (more: string) =>
+    page.goto(`${untouched.url}/explore?from=${at(0)}&to=${at(3)}&${more}`);
+  const click = async (target: Locator, missPx = 0) => {
+    await target.hover({ force: true });
+    const { x = 0, y = 0, width = 0, height = 0 } = (await target.boundingBox()) ?? {};
+    await expect(page.locator(".recharts-tooltip-wrapper")).toBeVisible();
+    await page.mouse.click(x + width / 2 + missPx, y + height / 2 + missPx);
+  };
+  const bars = page.locator(".recharts-bar-rectangle path");
+
+  await test.step("Other", async () => {
+    const query = { metric: "buy", group_by: ["sku"], top: 2 };
+    const data = { title: "Shop", panels: [{ id: "a", kind: "query", picture: "bar", query }] };
+    await expect(await page.request.put(`${untouched.url}/v1/dashboards/shop`, { data })).toBeOK();
+    await page.goto(`${untouched.url}/dashboards/shop?from=${at(0)}&to=${at(3)}`);
+    await expect(bars).toHaveCount(9);
+    await click(bars.nth(7));
+    await expect(listed(page)).toHaveText([/sku: [bc]/, /sku: [bc]/]);
+  });
+  await test.step("a running total", async () => {
+    await explore("metric=buy&picture=bar&running=total");
+    await click(bars.nth(1));
+    await expect(listed(page)).toHaveCount(18);
+    await expect(listed(page).first()).toBeInViewport();
+  });
+  await test.step("beside a compared point, and on to a person", async () => {
+    await explore("metric=buy&compare=previous");
+    await click(page.locator(".recharts-line-curve").nth(1), 9);
+    await expect(listed(page)).toHaveText([/sku: old/]);
+    await listed(page).getByRole("button", { name: "ada" }).click();
+    await expect(page.getByRole("dialog")).toHaveCount(0);
+  });
+  await test.step("a row of a formula, and Back", async () => {
+    await explore('formula=buy/noise&picture=table&group=["sku"]');
+    await page.getByRole("button", { name: "a", exact: true }).click();
+    await expect(listed(page)).toHaveText(Array(12).fill(/^buy/));
+    await page.evaluate(() => history.back());
+    await expect(page.getByRole("dialog")).toHaveCount(0);
+    await expect(page).toHaveURL(/filter=/);
+  });
 });
 
 test("Ctrl K finds a person, whose new events appear above what is being read", async ({

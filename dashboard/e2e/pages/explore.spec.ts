@@ -106,14 +106,27 @@ test("more than two thousand points are drawn on a canvas that can be read, clic
   await expect(chart.getByText("DE", { exact: true })).toBeVisible();
   await page.mouse.down();
   await page.mouse.up();
+  await expect(
+    page.getByRole("dialog").getByText(/^page_view: (\w\w|\(none\)), the newest/),
+  ).toBeVisible();
+  await page.keyboard.press("Escape");
+  await page
+    .getByRole("figure")
+    .getByRole("button", { name: /\bDE\b/ })
+    .click();
   await expect(page.getByRole("list", { name: "Filters" })).toContainText("country_code:");
   // The underlying events, with all their fields.
+  await page
+    .getByRole("figure")
+    .getByRole("button", { name: /^Events/ })
+    .click();
   const event = page
     .getByRole("list", { name: "Events, the newest first" })
     .getByRole("listitem")
     .first();
   await event.locator("summary").click();
   await expect(event.locator("pre")).toContainText('"event": "page_view"');
+  await page.keyboard.press("Escape");
   // All of the day is there: as many page views as were sent.
   await page.getByRole("button", { name: "Clear all" }).click();
   await page.goto(`${node.url}/explore?metric=page_view&step=1m`);

@@ -1,3 +1,4 @@
+import { useRef } from "react";
 import {
   Area,
   Bar,
@@ -23,9 +24,12 @@ import { notesAt } from "./notes";
 type Point = { middle: number; start: number } & Record<string, number | null>;
 
 const TICK = { fill: "var(--muted)", fontSize: 11 };
+/** A click this far above or below a point is meant for its line. */
+const MISS_PX_MAX = 16;
 
 export default function SvgChart(props: ChartProps) {
   const { times, series, tz, lines = [], isPartial, onPick } = props;
+  const chart = useRef<HTMLDivElement>(null);
   const step = stepOf(times, props.stepMs);
   const first = times[0] ?? 0;
   const end = (times.at(-1) ?? 0) + step;
@@ -51,7 +55,7 @@ export default function SvgChart(props: ChartProps) {
   const left = props.axes?.left ?? short;
   const right = props.axes?.right ?? ((v: number) => percent(v, 0));
   return (
-    <ResponsiveContainer width="100%" height="100%">
+    <ResponsiveContainer ref={chart} width="100%" height="100%">
       <ComposedChart
         data={points}
         // Leave room for the label above a line at the very top.
@@ -61,9 +65,14 @@ export default function SvgChart(props: ChartProps) {
         accessibilityLayer={false}
         {...(onPick ? { className: "cursor-pointer" } : {})}
         // The point of a line is hard to hit, so a click anywhere above or below it counts.
-        onClick={({ activeTooltipIndex }) => {
+        onClick={({ activeTooltipIndex }, event) => {
           const start = times[Number(activeTooltipIndex ?? Number.NaN)];
-          if (start !== undefined) props.onEvents?.(start);
+          const near = keyNear(chart.current, event.clientY);
+          if (start !== undefined)
+            props.onEvents?.(
+              start,
+              series.find((s) => s.key === near),
+            );
         }}
       >
         <CartesianGrid yAxisId="left" vertical={false} stroke="var(--line)" />
@@ -228,6 +237,7 @@ export default function SvgChart(props: ChartProps) {
             dot: onlyPoint(s.values, s.color),
             activeDot: {
               r: 4,
+              name: s.key,
               ...(onPick
                 ? { onClick: (_: unknown, point: unknown) => pickable(s).onClick?.(point) }
                 : {}),
@@ -256,6 +266,17 @@ export default function SvgChart(props: ChartProps) {
       </ComposedChart>
     </ResponsiveContainer>
   );
+}
+
+/** Returns the key of the series whose highlighted point is nearest to a click, if any is near. */
+function keyNear(chart: Element | null, clientY: number): string | null {
+  let nearest = { key: null as string | null, px: MISS_PX_MAX };
+  for (const dot of chart?.querySelectorAll(".recharts-active-dot circle") ?? []) {
+    const { top, height } = dot.getBoundingClientRect();
+    const px = Math.abs(top + height / 2 - clientY);
+    if (px < nearest.px) nearest = { key: dot.getAttribute("name"), px };
+  }
+  return nearest.key;
 }
 
 /** Points without a neighbour make no line: they are drawn as dots. */

@@ -6,6 +6,7 @@ import { lazy, type ReactNode, Suspense, useCallback, useRef, useState } from "r
 import { isWhole } from "../../api/answers/completeness";
 import { useAnswer } from "../../api/answers/useAnswer";
 import { curl } from "../../api/client/session";
+import type { Asked } from "../../api/dashboards";
 import { saidQuery } from "../../api/events/properties";
 import { allMetrics } from "../../api/metrics/metrics";
 import { openFrom, readFrom, widthOf } from "../../charts/axis";
@@ -24,10 +25,13 @@ import {
   NothingThen,
   Skeleton,
 } from "../../panels/states";
+import { usePanel } from "../../panels/usePanel";
 import { useView } from "../../search/useView";
-import { comparedWith, endsNow, STEP_MS, stepName, zoomOf } from "../../search/view";
+import { comparedWith, endsNow, STEP_MS, stepName } from "../../search/view";
 import { AlertMe } from "../alerts/AlertMe";
 import { narrowedBy } from "../alerts/panelQuestion";
+import { sourcesOf, sourcesOfSeries } from "../boards/panels/events/sources";
+import { useEventsBehind } from "../boards/panels/events/useEventsBehind";
 import { Breakdown } from "./Breakdown";
 import { Events } from "./Events";
 import { GroupTable } from "./GroupTable";
@@ -115,12 +119,29 @@ export function Explore() {
     isChanging ? null : isSum(question) ? restOf(rows, ranked.data, whole.data, aggregate) : null;
   const drawn = useRef<HTMLDivElement>(null);
 
-  // A click narrows the page to what was clicked, and shows the events behind it.
-  const pick = (group: Record<string, string | null> | undefined) => {
+  const behind = useEventsBehind(usePanel());
+  const asked: Asked = {
+    metric: name,
+    agg: question.agg,
+    formula: question.formula,
+    name: question.name,
+    filter: question.only,
+    running: question.running,
+  };
+  const narrowedTo = (group: Row["group"]) => {
     const filters = Object.entries(group ?? {}).map(([dimension, value]) =>
       filterFor(dimension, value),
     );
-    set({ filter: [...new Set([...(question.filter ?? []), ...filters])], events: true });
+    return { filter: [...new Set([...(question.filter ?? []), ...filters])] };
+  };
+  // A click on a row narrows the page to it, and shows its events. A formula has several kinds,
+  // which only the dialog can offer.
+  const pick = (group: Row["group"]) => {
+    set({ ...narrowedTo(group), events: question.formula ? undefined : true });
+    if (question.formula)
+      behind.open?.(sourcesOf("row", asked, ranked.data?.data[0], group), {
+        read: ranked.data?.receipt,
+      });
   };
 
   const groupOf = (key: string) =>
@@ -179,15 +200,14 @@ export function Explore() {
         openFromMs={openFrom(shown.times, stepMs, total.data.receipt.to, endsNow(question))}
         readFromMs={readFrom(total.data.receipt)}
         isPartial={!total.data.receipt.complete}
-        onPick={(time, series) => {
-          const group = groupOf(series.key);
-          if (group) pick(group);
-          // Reset the step: one chosen for the whole range would fill the zoomed range by itself.
-          else set({ ...zoomOf(time, stepMs, tz), step: undefined, events: true });
-        }}
+        {...behind.ofChart(
+          sourcesOfSeries(asked, shown.series, total.data, parts.data),
+          stepMs,
+          total.data.receipt,
+        )}
         pickSeries={(series) => {
           const group = groupOf(series.key);
-          return group && (() => pick(group));
+          return group && (() => set(narrowedTo(group)));
         }}
       />
     );
@@ -314,8 +334,16 @@ export function Explore() {
           </p>
         ) : null}
       </Panel>
+      {behind.dialog}
       {question.events && !question.user ? (
-        <Events question={question} tz={tz} onChange={set} />
+        <Events
+          {...(question.formula
+            ? { what: `${name === "*" ? "Every event" : name}, regardless of the formula` }
+            : {})}
+          question={question}
+          tz={tz}
+          onChange={set}
+        />
       ) : null}
     </div>
   );

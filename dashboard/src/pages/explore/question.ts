@@ -94,7 +94,8 @@ export const questionSchema = viewSchema.extend({
   // An id is never dropped for its length, since that would list everybody's events.
   user: writtenSchema(Number.POSITIVE_INFINITY),
 });
-export type Question = z.infer<typeof questionSchema>;
+/** A panel may draw a number of groups that Explore does not offer. */
+export type Question = Omit<z.infer<typeof questionSchema>, "top"> & { top?: number | undefined };
 
 /** Writes a name in formula syntax. */
 export const nameInFormula = (name: string): string =>
@@ -266,6 +267,8 @@ export function groupLabel(group: Row["group"]): string {
 
 const timesOf = (total: Answer) => total.data.map((row) => Date.parse(row.time ?? ""));
 
+export const beforeKey = (aggregate: string) => `${aggregate}-before`;
+
 /** One line for each aggregate, and pale ones for the compared period. */
 export function totalSeries(q: Question, total: Answer): { times: number[]; series: Series[] } {
   const kind = pictureOf(q) === "bar" ? "bar" : "line";
@@ -283,7 +286,7 @@ export function totalSeries(q: Question, total: Answer): { times: number[]; seri
     return [
       now,
       {
-        key: `${name}-before`,
+        key: beforeKey(name),
         label: `${name}, before`,
         values: then,
         color,
@@ -295,7 +298,8 @@ export function totalSeries(q: Question, total: Answer): { times: number[]; seri
   return { times: timesOf(total), series };
 }
 
-const REST = "other";
+/** The key of the series for all groups that have none of their own. */
+export const REST = "other";
 
 /** One line for each of the top groups, the largest first, and a pale one for all others. */
 export function groupSeries(

@@ -17,7 +17,8 @@ import { PanelBody } from "../../panels/PanelBody";
 import { Skeleton } from "../../panels/states";
 import { usePanel } from "../../panels/usePanel";
 import { rangeMs, rowsFor, STEP_MS, zoomOf } from "../../search/view";
-import { sourcesOf, useEventsBehind } from "../boards/panels/events/useEventsBehind";
+import { sourcesOf } from "../boards/panels/events/sources";
+import { useEventsBehind } from "../boards/panels/events/useEventsBehind";
 import { eventOf, type Shown } from "../boards/panels/pictureProps";
 import { ShareOverTime } from "../boards/panels/ShareOverTime";
 import { inWords, queryOf, titleOf } from "../boards/questions";
@@ -136,7 +137,10 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
             format={(value, of) => (of.key === "rate" ? percent(value, 2) : number(value))}
             onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
             {...behind.ofChart(
-              [...sourcesOf("whole", of), ...sourcesOf("part", asked)],
+              [...sourcesOf("whole", of), ...sourcesOf("part", asked)].map((source) => ({
+                ...source,
+                note: "The chart counts people, by when they began. These are the events of that time.",
+              })),
               stepMs,
               funnel.data?.receipt,
             )}

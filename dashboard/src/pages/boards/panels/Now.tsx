@@ -8,7 +8,8 @@ import { Panel } from "../../../panels/Panel";
 import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { queryOf, titleOf } from "../questions";
-import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { sourcesOf } from "./events/sources";
+import { useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, type Shown } from "./pictureProps";
 
 /** How many minutes a person counts as active after an event. */
@@ -83,7 +84,7 @@ export function Now({ panel: shown, asked, actions }: Shown) {
           tz={panel.tz}
           stepMs={MINUTE_MS}
           {...behind.ofChart(
-            sourcesOf("active", { ...asked, range: "1h" }),
+            sourcesOf("active", { ...asked, agg: [unit], range: "1h" }),
             MINUTE_MS,
             hour.data?.receipt,
           )}

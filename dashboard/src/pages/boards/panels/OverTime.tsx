@@ -21,8 +21,12 @@ import {
   totalSeries,
 } from "../../explore/question";
 import { aggregatesOf, filtersOf, listOf, queryOf, titleOf, wantedBy } from "../questions";
-import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { sourcesOfSeries } from "./events/sources";
+import { useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, type Shown, withUnit } from "./pictureProps";
+
+/** Groups beyond this many are drawn as one, whatever a panel asks for. */
+const DRAWN_GROUPS_MAX = 20;
 
 const STEP_SAID: Record<string, string> = {
   "1m": "minute",
@@ -51,9 +55,9 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
     step: asked.step,
     running: asked.running,
     group: groups,
-    top: asked.top,
     picture: shown.picture === "bar" ? "bar" : "line",
   });
+  if (asked.top) question.top = Math.min(asked.top, DRAWN_GROUPS_MAX);
   const isGrouped = groups.length > 0;
   const isSum = !asked.formula && !asked.running && addsUp(aggregate);
   // A step without events is zero, not unknown.
@@ -80,13 +84,12 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
         : { series: [] };
   const groupOf = (key: string) =>
     parts.data?.data.find((row) => !row.rest && groupKey(row.group) === key)?.group;
-  const sources = [
-    ...sourcesOf("all", asked, total.data?.data[0]),
-    ...series.flatMap(({ key }) => {
-      const group = groupOf(key);
-      return group ? sourcesOf(key, asked, total.data?.data[0], group) : [];
-    }),
-  ];
+  const sources = sourcesOfSeries(
+    { ...asked, running: question.running },
+    series,
+    total.data,
+    parts.data,
+  );
   const filterOf = (key: string) => {
     const [dimension, value] = Object.entries(groupOf(key) ?? {})[0] ?? [];
     return dimension === undefined

@@ -10,7 +10,8 @@ import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, inWords, listOf, queryOf, titleOf } from "../questions";
-import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { sourcesOf } from "./events/sources";
+import { useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, PARTS_MAX, type Shown } from "./pictureProps";
 import { Ranking } from "./Ranking";
 
@@ -60,7 +61,10 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
     shareOf,
     unit: shown.unit,
     onPick: (name: string | null) => panel.addFilter(filterFor(dimension, name)),
-    onEvents: behind.open && ((row: Row) => behind.open?.(sourcesOf("row", asked, row, row.group))),
+    onEvents:
+      behind.open &&
+      ((row: Row) =>
+        behind.open?.(sourcesOf("row", asked, row, row.group), { read: ranked.data?.receipt })),
   };
   return (
     <Panel

@@ -22,7 +22,8 @@ import {
 } from "../../../search/view";
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, filtersOf, inWords, queryOf, titleOf } from "../questions";
-import { sourcesOf, useEventsBehind } from "./events/useEventsBehind";
+import { earlier, sourcesOf } from "./events/sources";
+import { useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, type Shown } from "./pictureProps";
 
 /** With more steps than this, the trend is hard to see, so a moving average is drawn as well. */
@@ -43,6 +44,8 @@ const STEP_SAID: Record<string, string> = {
   "1d": `per day (per minute up to ${FINE_DAYS_MAX} days)`,
 };
 const BARS_SAID: Record<string, string> = { "1h": "per hour", "1d": "per day" };
+
+const SHARE_NOTE = "The chart divides one count by another. These are the events of one of them.";
 
 /** Small shares need more digits. */
 const digitsOf = (value: number | null) => (value !== null && value < 0.1 ? 2 : 1);
@@ -147,10 +150,11 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
       isFaint: true,
     });
   }
-  const sources = [
+  const ofBoth = [
     ...sourcesOf("part", asked, part?.data[0]),
     ...sourcesOf("whole", of, whole?.data[0]),
-  ];
+  ].map((source) => ({ ...source, note: source.note ?? (isBars ? undefined : SHARE_NOTE) }));
+  const sources = [...ofBoth, ...(isBars ? [] : earlier("before", ofBoth, whole))];
   const limit = shown.threshold;
   const isOver =
     limit !== undefined && now.over !== null && now.over > limit && shown.good !== "up";

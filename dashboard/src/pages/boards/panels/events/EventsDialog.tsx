@@ -1,40 +1,12 @@
-import type { MetricQuery } from "@tallymesh/react";
-import { useNavigate } from "@tanstack/react-router";
+import { useBlocker, useNavigate } from "@tanstack/react-router";
 import { ZoomIn } from "lucide-react";
 import { useState } from "react";
 import { Dialog } from "../../../../components/Dialog";
 import { moment } from "../../../../lib/format";
 import { useView } from "../../../../search/useView";
-import { heldOf, rangeName, stepSpanOf, zoomOf } from "../../../../search/view";
+import { heldOf, rangeName, zoomOf } from "../../../../search/view";
 import { Events } from "../../../explore/Events";
-import type { Question } from "../../../explore/question";
-
-/** One kind of events that a panel counts. */
-export interface Source {
-  /** The key of the series that draws them. */
-  key: string;
-  label: string;
-  query: MetricQuery;
-}
-
-export interface Behind {
-  sources: Source[];
-  /** The key of the series that was clicked. */
-  key?: string | undefined;
-  /** The step that was clicked; absent for the whole range. */
-  step?: { startMs: number; stepMs: number } | undefined;
-  /** The range that was counted, which may begin or end within a step. */
-  read?: { from: string; to: string } | undefined;
-}
-
-function timeOf({ step, read }: Behind, query: MetricQuery, tz: string): Question {
-  if (!step) return { range: query.range, from: query.from, to: query.to };
-  const { from, to } = stepSpanOf(step.startMs, step.stepMs, tz);
-  const fromMs = Math.max(Date.parse(from), Date.parse(read?.from ?? from));
-  const toMs = Math.min(Date.parse(to), Date.parse(read?.to ?? to));
-  if (fromMs >= toMs) return { from, to };
-  return { from: new Date(fromMs).toISOString(), to: new Date(toMs).toISOString() };
-}
+import { type Behind, noteBehind, spanBehind } from "./span";
 
 export default function EventsDialog({ behind, onClose }: { behind: Behind; onClose: () => void }) {
   const { sources, step } = behind;
@@ -42,11 +14,21 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
   const navigate = useNavigate();
   const [source, setSource] = useState(sources.find((s) => s.key === behind.key) ?? sources[0]);
   const [search, setSearch] = useState<string>();
+  // Back closes the dialog instead of leaving the page under it.
+  useBlocker({
+    enableBeforeUnload: false,
+    shouldBlockFn: ({ action }) => {
+      if (action === "BACK") onClose();
+      return action === "BACK";
+    },
+  });
   if (!source) return null;
   const { metric, filters } = source.query;
-  const time = timeOf(behind, source.query, tz);
-  const when =
-    time.from && time.to
+  const time = spanBehind(behind, source, tz);
+  const note = noteBehind(behind, source);
+  const when = !time
+    ? "The compared period has no such step"
+    : time.from && time.to
       ? `${moment(Date.parse(time.from), tz)} to ${moment(Date.parse(time.to), tz)}`
       : rangeName(time.range ?? "").replace(/^\d/, "The last $&");
   const control = "rounded-md border border-line bg-surface px-2.5 py-1 text-xs hover:bg-raised";
@@ -81,19 +63,27 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
           </button>
         ) : null}
       </div>
+      {time && note ? (
+        <p role="note" className="border-b border-line px-4 py-2 text-xs">
+          {note}
+        </p>
+      ) : null}
       <div className="max-h-[68vh] overflow-y-auto *:border-0">
-        <Events
-          question={{ ...time, week: view.week, metric, only: filters, search }}
-          what={source.label}
-          tz={tz}
-          onChange={(change) => {
-            if (change.user) {
-              const person = { ...heldOf(view), events: true, user: change.user };
-              void navigate({ to: "/explore", search: person as never });
-            } else if ("events" in change) onClose();
-            else setSearch(change.search);
-          }}
-        />
+        {time ? (
+          <Events
+            question={{ ...time, week: view.week, metric, only: filters, search }}
+            what={source.label}
+            tz={tz}
+            onChange={(change) => {
+              if (change.user) {
+                const person = { ...heldOf(view), events: true, user: change.user };
+                onClose();
+                void navigate({ to: "/explore", search: person as never });
+              } else if ("events" in change) onClose();
+              else setSearch(change.search);
+            }}
+          />
+        ) : null}
       </div>
     </Dialog>
   );
