@@ -101,6 +101,8 @@ async fn a_question_that_is_kept_has_the_same_answer_out_of_windows_while_events
     )
     .await;
     assert_eq!(again.problem(), (422, "bad_parameter"), "{again:?}");
+    let people = node.request(Method::POST, "/v1/query/keep?metric=signup&range=1h&agg=people");
+    assert_eq!(answer(people).await.problem(), (422, "bad_parameter"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -214,6 +214,11 @@ pub fn metric_for(
             ),
         ));
     }
+    if query.counts_people() {
+        let detail =
+            "a metric counts users, not `people`: this query is still answered from events";
+        return Err(refused("agg", detail.to_owned()));
+    }
     if query.exact {
         return Err(refused(
             "exact",
