@@ -3339,7 +3339,7 @@ export interface components {
             bytes: number;
             /**
              * Format: date-time
-             * @description Start of the oldest window. Null if there is none.
+             * @description Start of the oldest block or file; for events in memory, their arrival. Null if there is none.
              */
             from: string | null;
             raw: components["schemas"]["ClusterRawTier"];

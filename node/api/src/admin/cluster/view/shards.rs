@@ -89,7 +89,7 @@ struct ClusterTiers {
 struct ClusterTier {
     bytes: u64,
     windows: u64,
-    /// Start of the oldest window. Null if there is none.
+    /// Start of the oldest block or file; for events in memory, their arrival. Null if there is none.
     #[schema(required, format = DateTime)]
     from: Option<String>,
     raw: ClusterRawTier,
