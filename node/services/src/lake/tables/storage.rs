@@ -213,8 +213,11 @@ impl TableStorage {
             return Ok(());
         }
         on_disk(move || {
-            for_each_folder(&all, |tenant| {
-                for_each_folder(&tenant.path(), |table| {
+            for_each_entry(&all, |tenant| {
+                if !tenant.file_type()?.is_dir() {
+                    return Ok(());
+                }
+                for_each_entry(&tenant.path(), |table| {
                     let name =
                         format!("{}.{}", tenant.file_name().display(), table.file_name().display());
                     if name.parse::<TableName>().is_ok() {
@@ -239,17 +242,14 @@ impl TableStorage {
     }
 }
 
-/// Visits all folders in `parent`, even if that fails for some. Returns the first error.
-fn for_each_folder(
+/// Visits all entries in `parent`, even if that fails for some. Returns the first error.
+fn for_each_entry(
     parent: &Path,
     mut visit: impl FnMut(&std::fs::DirEntry) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let mut outcome = Ok(());
     for entry in parent.read_dir()? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            outcome = outcome.and(visit(&entry));
-        }
+        outcome = outcome.and(visit(&entry?));
     }
     outcome
 }
@@ -284,7 +284,7 @@ mod tests {
         for name in ["a", "b"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        let outcome = for_each_folder(dir.path(), |_| {
+        let outcome = for_each_entry(dir.path(), |_| {
             visits += 1;
             Err(std::io::Error::other("denied"))
         });
