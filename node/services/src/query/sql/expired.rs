@@ -2,7 +2,7 @@
 //!
 //! A cutoff alone does not show that, because there may never have been anything before it. So if a
 //! period begins before a cutoff, day windows, which are kept longest, tell whether there was.
-//! Where those may have expired as well, the cutoff of raw events decides, as in other queries.
+//! Where those may have expired as well, the cutoff decides, as in other queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -180,12 +180,11 @@ impl Group<'_> {
     /// `days_ms` is the cutoff of day windows, if the period begins before that, too.
     async fn lacks_rows(&self, cutoff_ms: i64, days_ms: Option<i64>) -> Result<bool, Problem> {
         // Day windows prove nothing, unless they are known to reach back to the first event.
-        if self.of == TableOf::Events
-            && days_ms.is_some()
-            && self.has_names()
-            && self.sql.first_arrival_ms(self.until).await < days_ms
-        {
-            return Ok(true);
+        if let Some(days_ms) = days_ms.filter(|_| self.has_names()) {
+            let first_ms = self.sql.first_arrival_ms(self.until).await;
+            if first_ms.map_or(self.of == TableOf::Events, |first_ms| first_ms < days_ms) {
+                return Ok(true);
+            }
         }
         let from_ms = Grain::Day.floor(self.period.times.start.max(0));
         if let Some(oldest) = days_ms.and_then(|days_ms| telltale_days(from_ms, days_ms))

@@ -100,5 +100,8 @@ async fn a_period_stays_incomplete_once_its_days_have_expired_too() {
         }
     })
     .await;
-    assert!(has_expired(&node, "events", "time > '2000-01-01'").await);
+    for table in ["events", "rollups_1m", "rollups_1d"] {
+        assert!(has_expired(&node, table, "time > '2000-01-01'").await, "{table}");
+    }
+    assert!(!has_expired(&node, "rollups_1d", WEEK).await);
 }
