@@ -10,8 +10,8 @@ pub struct Listing {
     pub names: BTreeMap<ShardId, Vec<String>>,
     /// The folders of tables that may have more files, and why they could not be listed.
     pub unlisted: BTreeMap<String, String>,
-    /// Whether only the folders of known tables were listed.
-    pub is_by_table: bool,
+    /// Why only the folders of known tables were listed, if so.
+    pub by_table_because: Option<String>,
 }
 
 impl Listing {

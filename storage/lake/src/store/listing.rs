@@ -47,7 +47,7 @@ impl Lake {
         if !self.is_about_entry(&error).await {
             return Err(error);
         }
-        found.is_by_table = true;
+        found.by_table_because = Some(error.to_string());
         for table in tables {
             let folder = self.path(&format!("{table}/data"));
             let listed = self.list_into(&mut found.names, &folder, is_wanted, names_max).await;

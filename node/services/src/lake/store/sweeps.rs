@@ -400,10 +400,14 @@ impl History {
         let mut found = listing.names.remove(&shard).unwrap_or_default();
         let is_complete = listing.unlisted.is_empty();
         // The first list after a loss has to name all files that must be spared.
-        if before.predates(loss) && (listing.is_by_table || found.len() >= ORPHANS_MAX) {
+        if let Some(why) = listing.by_table_because.as_ref().filter(|_| before.predates(loss)) {
+            *self.sweeps.listing_failure.lock() = Some((Instant::now(), why.clone()));
+            return Err(why.clone());
+        }
+        if before.predates(loss) && found.len() >= ORPHANS_MAX {
             tracing::warn!(
                 %shard,
-                "cannot list all files that may hold lost events: none of the shard's files is \
+                "too many files may hold lost events to list them: none of the shard's files is \
                  deleted until the loss is dismissed"
             );
             return Ok(());

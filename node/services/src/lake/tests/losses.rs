@@ -70,6 +70,10 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
     until("a partial listing", async || history.sweep(router, shard, 0).await.is_err()).await;
     std::fs::remove_file(&table).expect("removes");
     std::fs::rename(away, table).expect("moves back");
+    // Nor must one of the known tables alone.
+    std::fs::write(folder.join("Icon\r"), "").expect("writes");
+    assert!(history.sweep(router, shard, 0).await.is_err_and(|why| why.contains("Icon")));
+    std::fs::remove_file(folder.join("Icon\r")).expect("removes");
 
     let sweep = async || {
         for (now_ms, shard) in [(0, 1), (0, 0), (DAY_MS, 1), (DAY_MS, 0)] {
