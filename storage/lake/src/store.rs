@@ -449,7 +449,7 @@ impl Lake {
     /// Whether the store refuses to hand out an object because it is archived.
     pub async fn is_archived(&self, name: &str) -> bool {
         let read = self.call(self.store.get_range(&self.path(name), 0..1)).await;
-        read.is_err_and(|error| format!("{error:?}").contains(ARCHIVED))
+        read.is_err_and(|error| matches!(self.archived_or(error, name), LakeError::Archived { .. }))
     }
 
     /// Whether an object exists.

@@ -59,6 +59,10 @@ impl Place {
         self.0.find(folder).await.map_err(|error| error.to_string())
     }
 
+    pub fn is_bucket(&self) -> bool {
+        self.0.is_bucket()
+    }
+
     pub async fn is_archived(&self, name: &str) -> bool {
         self.0.is_archived(name).await
     }

@@ -131,6 +131,9 @@ impl<'a> Vault<'a> {
     /// A warning if a backup reuses archived pieces. Only the one that a lifecycle rule would
     /// archive first is tried.
     pub async fn archive_warning(&self, manifest: &Manifest) -> Option<String> {
+        if !self.place.is_bucket() {
+            return None;
+        }
         let written_ms = self.dated_pieces().await.ok()?;
         let name = self.object(&first_to_archive(manifest.pieces(), &written_ms)?.0);
         self.place.is_archived(&name).await.then(|| {

@@ -35,6 +35,10 @@ impl Place {
         match *self {}
     }
 
+    pub fn is_bucket(&self) -> bool {
+        match *self {}
+    }
+
     pub async fn is_archived(&self, _: &str) -> bool {
         match *self {}
     }
