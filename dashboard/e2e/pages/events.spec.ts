@@ -97,6 +97,7 @@ test("a click in a panel or in Explore lists as many events as it shows", async 
     await expect(listed(page)).toHaveText([/sku: old/]);
     await listed(page).getByRole("button", { name: "ada" }).click();
     await expect(page.getByRole("dialog")).toHaveCount(0);
+    await expect(listed(page)).toHaveText([/sku: old/]);
   });
   await test.step("a row of a formula, and Back", async () => {
     await explore('formula=buy/noise&picture=table&group=["sku"]');

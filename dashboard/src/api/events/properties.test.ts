@@ -7,9 +7,11 @@ const EVENTS: Record<string, object[]> = {
   recent: [{ properties: { plan: "pro", cart: { size: 1 }, tags: ["a"] } }],
 };
 vi.mock("./events", () => ({
-  events: async (asked: string) => ({
-    data: EVENTS[new URLSearchParams(asked).get("range") ?? "recent"] ?? [],
-  }),
+  events: async (asked: string) => {
+    const range = new URLSearchParams(asked).get("range") ?? "recent";
+    if (range === "400d") throw new Error("a file is archived");
+    return { data: EVENTS[range] ?? [] };
+  },
 }));
 
 const said = (range: string) => new QueryClient().fetchQuery(saidQuery("buy", { range }, "UTC"));
@@ -20,4 +22,8 @@ it("properties come from the page's range", async () => {
 
 it("an empty range offers recent properties, but no lists or objects", async () => {
   expect(await said("1h")).toEqual({ names: ["plan"], numbers: [] });
+});
+
+it("so does a range that cannot be read", async () => {
+  expect((await said("400d")).names).toEqual(["plan"]);
 });

@@ -30,7 +30,8 @@ async function saidBy(metric: string, range: object, signal: AbortSignal): Promi
     const asked = new URLSearchParams({ metric, limit: String(LOOKED_AT), ...within });
     return (await events(asked.toString(), null, signal)).data;
   };
-  const inRange = await latest(range);
+  // The range may reach archived files.
+  const inRange = await latest(range).catch(() => []);
   const all = (inRange.length ? inRange : await latest({}))
     .flatMap((event) => Object.entries(event.properties ?? {}))
     // Queries read only texts, numbers and booleans.

@@ -25,6 +25,8 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
   if (!source) return null;
   const { metric, filters } = source.query;
   const time = spanBehind(behind, source, tz);
+  // The page's range does not contain the compared period.
+  const earlier = source.comparedIn && time ? { from: time.from, to: time.to } : null;
   const note = noteBehind(behind, source);
   const when = !time
     ? "The compared period has no such step"
@@ -56,7 +58,7 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
             className={`${control} inline-flex items-center gap-1.5`}
             onClick={() => {
               onClose();
-              void set(zoomOf(step.startMs, step.stepMs, tz));
+              void set(earlier ?? zoomOf(step.startMs, step.stepMs, tz));
             }}
           >
             <ZoomIn size={13} aria-hidden /> Zoom in
@@ -76,7 +78,7 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
             tz={tz}
             onChange={(change) => {
               if (change.user) {
-                const person = { ...heldOf(view), events: true, user: change.user };
+                const person = { ...heldOf(view), ...earlier, events: true, user: change.user };
                 onClose();
                 void navigate({ to: "/explore", search: person as never });
               } else if ("events" in change) onClose();
