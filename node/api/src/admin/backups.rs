@@ -200,10 +200,11 @@ pub fn last(app: &App) -> Option<Backup> {
 }
 
 fn shown(app: &App) -> Json<Backups> {
-    let record = app.backups.record();
     let (running, outcome) = app.backups.with_status(|running, outcome| {
         (running.map(RunningBackup::from), outcome.map(BackupOutcome::from))
     });
+    // Read second, so that a backup which is no longer running is in it.
+    let record = app.backups.record();
     let failure = record
         .failure
         .map(|failure| BackupFailure { at: rfc3339(failure.at_ms), why: failure.why });
