@@ -103,5 +103,6 @@ async fn a_period_stays_incomplete_once_its_days_have_expired_too() {
     for table in ["events", "rollups_1m", "rollups_1d"] {
         assert!(has_expired(&node, table, "time > '2000-01-01'").await, "{table}");
     }
-    assert!(!has_expired(&node, "rollups_1d", WEEK).await);
+    // `now()` is by the clock of the SQL process, which has not advanced.
+    assert!(!has_expired(&node, "rollups_1d", "time > now() + interval '93 days'").await);
 }
