@@ -18,6 +18,8 @@ use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles};
 
 const BEGINNING: &[u8] = b"TMJB\x01";
+const UNREADABLE: &str =
+    "a file of journey rows cannot be read: this node cannot answer for its time range";
 
 /// The days that a block may have rows of. Only blocks of the same period are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -102,18 +104,36 @@ impl BlockFile {
     pub fn open(entry: BlockFileRef, files: &dyn ImmutableFiles) -> Result<Self, StorageError> {
         match files.map(&entry.file, &[(0, entry.file.bytes)]) {
             Err(error) if error.obstacle().is_some() => Err(error),
-            content => Ok(Self::of(entry, content.ok())),
+            Err(error) => {
+                tracing::error!(file = entry.file.name, %error, "{UNREADABLE}");
+                Ok(Self { entry, blocks: None })
+            }
+            Ok(content) => Ok(Self::of(entry, content)),
         }
     }
 
-    fn of(entry: BlockFileRef, content: Option<Vec<Bytes>>) -> Self {
-        let content = content.filter(|_| !entry.is_outdated);
-        let blocks = content.and_then(|mut parts| blocks_in(&parts.pop()?));
+    /// Tries again to open a file that could not be read. `None` if that changes nothing.
+    ///
+    /// # Errors
+    /// An [`crate::Obstacle`].
+    pub fn reopen(&self, files: &dyn ImmutableFiles) -> Result<Option<Self>, StorageError> {
+        if self.blocks.is_some() || self.entry.is_outdated {
+            return Ok(None);
+        }
+        let blocks = match files.map(&self.entry.file, &[(0, self.entry.file.bytes)]) {
+            Err(error) if error.obstacle().is_some() => return Err(error),
+            content => content.ok().and_then(|parts| blocks_in(parts.last()?)),
+        };
+        Ok(blocks.map(|blocks| Self { entry: self.entry.clone(), blocks: Some(blocks) }))
+    }
+
+    fn of(entry: BlockFileRef, mut content: Vec<Bytes>) -> Self {
+        let content = content.pop().filter(|_| !entry.is_outdated);
+        let blocks = content.as_ref().and_then(blocks_in);
         if blocks.is_none() {
-            tracing::error!(
-                file = entry.file.name,
-                "a file of journey rows cannot be read: this node cannot answer for its time range"
-            );
+            let error =
+                if entry.is_outdated { "it has missed a deletion" } else { "it is damaged" };
+            tracing::error!(file = entry.file.name, %error, "{UNREADABLE}");
         }
         Self { entry, blocks }
     }
@@ -138,7 +158,7 @@ impl BlockFile {
         };
         // The snapshot must not replace rows that can be read by a file that cannot.
         let content = files.map(&entry.file, &[(0, entry.file.bytes)])?;
-        let written = Self::of(entry, Some(content));
+        let written = Self::of(entry, content);
         if written.blocks.is_none() {
             return Err(StorageError::damaged(&written.entry.file.name, 0, "it cannot be read"));
         }

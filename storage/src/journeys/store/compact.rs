@@ -85,6 +85,8 @@ impl Sink for Days {
 /// What a snapshot starts from.
 pub(super) struct Compaction<'a> {
     pub files: &'a [Arc<BlockFile>],
+    /// The blocks that could not be read until now, so that retention may have passed them by.
+    pub reopened: HashSet<*const Block>,
     pub received: &'a [Arc<Received>],
     pub tables: &'a Tables,
     /// The tables of the last snapshot, whose retention the blocks reflect.
@@ -155,7 +157,7 @@ impl Compaction<'_> {
                     packer.add(blocks.iter().filter(|block| !is_dropped(block)).cloned())?;
                 }
                 None if file.entry.to_ms < self.gone_ms => {}
-                // It may be readable after a restart, and would then bring deleted rows back.
+                // It may be readable later, and would then bring deleted rows back.
                 None if self.received.iter().any(|one| one.is_removal) => {
                     let entry = BlockFileRef { is_outdated: true, ..file.entry.clone() };
                     kept.push(Arc::new(BlockFile { entry, blocks: None }));
@@ -183,8 +185,11 @@ impl Compaction<'_> {
         let mut periods = BTreeMap::<Period, Vec<(Arc<Block>, bool)>>::new();
         for block in old {
             let (from_ms, to_ms) = block.entry.times;
-            let has_expired =
-                from_ms < gone_ms || lapsed.iter().any(|own| from_ms < own.1 && to_ms >= own.0);
+            let is_behind = self.reopened.contains(&Arc::as_ptr(block))
+                && table.all.iter().any(|kind| from_ms < kind.gone_ms);
+            let has_expired = is_behind
+                || from_ms < gone_ms
+                || lapsed.iter().any(|own| from_ms < own.1 && to_ms >= own.0);
             let may_change = has_expired || removals.may_touch(block.entry.times);
             if to_ms < gone_ms {
                 packer.dropped.insert(Arc::as_ptr(block));

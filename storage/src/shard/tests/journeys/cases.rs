@@ -473,8 +473,37 @@ fn a_file_that_could_not_be_read_during_an_erasure_does_not_bring_the_person_bac
     fleet.deliver_all();
     fleet.save();
     flip(&mut fleet);
-    let pinned = fleet.state(0).pin_journeys("default").expect("all rows are made");
-    assert_eq!(pinned.find(&query(&all())).map(drop), Err(RowsDamaged));
+    for _ in 0..2 {
+        let pinned = fleet.state(0).pin_journeys("default").expect("all rows are made");
+        assert_eq!(pinned.find(&query(&all())).map(drop), Err(RowsDamaged));
+        fleet.tell(0, Message::Compact);
+        fleet.save();
+    }
+}
+
+#[test]
+fn a_file_that_can_be_read_again_catches_up_with_erasures_and_retention() {
+    for is_erased in [true, false] {
+        let mut fleet = Fleet::new(1, &settings(ON));
+        fleet.send(&[view(1, 0, "user1"), Happened { name: "beat", ..view(2, 0, "user2") }]);
+        fleet.deliver_all();
+        fleet.save();
+        let (path, bytes) = files(&mut fleet, "journeys").remove(0);
+        fleet.copy(0, 0).disk.put(&path, b"");
+        fleet.copy(0, 0).restart();
+        if is_erased {
+            fleet.delete(&erasure("user2"));
+            fleet.deliver_all();
+        } else {
+            fleet.keep_short(0, "beat", DAY_MS);
+            fleet.wait(2 * DAY_MS);
+            fleet.save();
+        }
+        fleet.copy(0, 0).disk.put(&path, &bytes);
+        fleet.tell(0, Message::Compact);
+        fleet.save();
+        assert_eq!(stored(&fleet), 1, "erased: {is_erased}");
+    }
 }
 
 #[test]
