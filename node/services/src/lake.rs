@@ -379,6 +379,10 @@ impl HistoryReader for History {
         kept.content().or_else(|| self.store.as_ref()?.kept(&kept.file))
     }
 
+    fn cached_copy(&self, kept: &KeptFile) -> Result<Option<Bytes>, String> {
+        self.store.as_ref().map_or(Ok(None), |store| store.cached_copy(&kept.file))
+    }
+
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
         if let Some(open) = self.open.get(&kept.file.name) {
             return Some(open);

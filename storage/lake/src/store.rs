@@ -310,8 +310,16 @@ impl Lake {
     pub fn kept(&self, file: &HistoryFile) -> Option<Bytes> {
         match &self.in_place {
             Some(dir) => self.disk.read(&dir.join(self.path(&file.name).as_ref())).ok(),
-            None => self.cache.as_ref()?.read(&file.name),
+            None => self.cached_copy(file).ok()?,
         }
+    }
+
+    /// The copy of a file in the cache of a bucket, without checking it.
+    ///
+    /// # Errors
+    /// There is one, but it cannot be read now.
+    pub fn cached_copy(&self, file: &HistoryFile) -> Result<Option<Bytes>, String> {
+        self.cache.as_ref().map_or(Ok(None), |cache| cache.read(&file.name))
     }
 
     /// Returns the checked content of a file, from the cache or else from the store.

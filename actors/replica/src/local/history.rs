@@ -94,6 +94,13 @@ pub trait HistoryReader: Send + Sync {
     fn content_here(&self, kept: &KeptFile) -> Option<Bytes> {
         kept.content()
     }
+    /// Reads a file from the cache alone. The content is not verified.
+    ///
+    /// # Errors
+    /// It is cached, but cannot be read now.
+    fn cached_copy(&self, _kept: &KeptFile) -> Result<Option<Bytes>, String> {
+        Ok(None)
+    }
     /// Opens a file that is on this machine. Never uses the network.
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>>;
     /// Opens a file, downloading it first if necessary. Fails with the reason if it cannot be read.
@@ -446,12 +453,13 @@ impl LocalShards {
     ///
     /// # Errors
     /// This node cannot tell whether it has one.
-    pub fn file_here(&self, name: &str) -> Result<Option<Bytes>, &'static str> {
+    pub fn file_here(&self, name: &str) -> Result<Option<Bytes>, String> {
         let kept = self.running().iter().find_map(|shard| file_of(shard, name));
         let (kept, reader) =
             kept.zip(self.inner.history.get()).ok_or("no running replica here knows that file")?;
         match reader.content_here(&kept) {
-            None if kept.is_excused() => Err("that file cannot be read now"),
+            None if kept.is_excused() => Err("that file cannot be read now".to_owned()),
+            None => reader.cached_copy(&kept),
             content => Ok(content),
         }
     }

@@ -64,13 +64,19 @@ pub(super) fn other_replicas(router: &ShardRouter, shard: ShardId) -> BTreeSet<u
     router.cluster().map(|cluster| cluster.other_replicas(shard)).unwrap_or_default()
 }
 
-/// Checks that every other replica says that it has no intact copy of a file. Giving it up would
-/// delete that too.
+/// Checks that this node's cache has no intact copy of a file, and that every other replica says
+/// that it has none. Giving it up would delete that too.
 pub(super) async fn check_no_copy(
+    history: &History,
     router: &ShardRouter,
     shard: ShardId,
     file: &HistoryFile,
 ) -> Result<(), String> {
+    if let Some(store) = &history.store
+        && store.cached_copy(file)?.is_some_and(|bytes| is_whole(file, &bytes))
+    {
+        return Err(format!("this node has cached {}: run `tallymesh lake repair`", file.name));
+    }
     let Some(cluster) = router.cluster() else { return Ok(()) };
     for member in cluster.other_replicas(shard) {
         let copy = cluster.copy_at(member, &file.name).await;
@@ -202,7 +208,7 @@ impl History {
             {
                 return Err(unread.why);
             }
-            check_no_copy(router, shard, &kept.file).await?;
+            check_no_copy(self, router, shard, &kept.file).await?;
         }
         before.await?;
         record_loss(router, shard, arrived_ms).await?;

@@ -70,10 +70,17 @@ impl DiskCache {
         self.files.lock().names().map(|name| name.replace('+', "/")).collect()
     }
 
-    pub fn read(&self, name: &str) -> Option<Bytes> {
+    /// `None` if the file is not cached. Fails if it is, but cannot be read now.
+    pub fn read(&self, name: &str) -> Result<Option<Bytes>, String> {
         let name = cached_name(name);
-        self.files.lock().get(&name)?;
-        self.disk.read(&self.dir.join(name)).ok()
+        if self.files.lock().get(&name).is_none() {
+            return Ok(None);
+        }
+        let path = self.dir.join(name);
+        unless_missing(self.disk.read(&path)).map_err(|error| {
+            let path = path.display();
+            format!("the cached copy {path} cannot be read: {error}; try again, or delete it")
+        })
     }
 
     /// Caches a file, and removes the least recently used ones if there is no room. A failure is

@@ -98,6 +98,7 @@ fn the_last_copy_of_a_file_outlasts_a_lack_of_descriptors() {
         inner.delete(&format!("cluster/{}", file.name).into()).await.expect("deletes");
         disk.lack_descriptors(true);
         assert!(lake.fetch(&file).await.is_err());
+        assert!(lake.cached_copy(&file).is_err_and(|why| why.contains("cannot be read")));
         disk.lack_descriptors(false);
         lake.fetch(&file).await.expect("it is still cached");
     });

@@ -81,7 +81,7 @@ impl History {
                 return Ok(Repaired { outcome: RepairOutcome::Lost, files, why });
             };
             for file in &lost {
-                check_no_copy(router, shard, file).await.map_err(unavailable)?;
+                check_no_copy(self, router, shard, file).await.map_err(unavailable)?;
             }
             record_loss(router, by, shard, &lost).await?;
             (RepairOutcome::GivenUp, why)

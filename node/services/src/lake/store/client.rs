@@ -71,6 +71,10 @@ impl Store {
         self.0.kept(file)
     }
 
+    pub fn cached_copy(&self, file: &HistoryFile) -> Result<Option<Bytes>, String> {
+        self.0.cached_copy(file)
+    }
+
     /// Reads a file from the cache or the store. The outer error means that the store has failed;
     /// the inner one that it works, and the file is missing, damaged or archived.
     pub async fn fetch(&self, file: &HistoryFile) -> Result<Result<Bytes, Unread>, String> {
