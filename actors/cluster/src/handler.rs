@@ -258,7 +258,7 @@ impl Cluster {
             }
             Ask::RawDamage { shard } => {
                 let damage = self.raw_damage_here(ShardId(shard)).await;
-                messages::to_bytes(damage.ok_or_else(|| failed("there is no such replica here"))?)
+                messages::to_bytes(damage.map_err(failed)?)
             }
             Ask::EventNames { tenant, shards } => {
                 messages::to_bytes(local.event_names(&tenant, &shards).await)

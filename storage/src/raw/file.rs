@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
 use super::part::RawPart;
 use super::{OVERDUE_MS, RawStore};
+use crate::files::OnDemandFile;
 use crate::windows::ScanStopped;
 
 pub struct RawFile {
@@ -17,13 +18,19 @@ pub struct RawFile {
     /// The mapped file, or `None` if it cannot be read. Queries for its events then fail, but
     /// counting continues.
     content: Option<Bytes>,
+    /// A way to look at the disk again, if the file could not be mapped.
+    on_disk: Option<Arc<OnDemandFile>>,
     /// Whether a read has failed. This is not part of the replicated state.
     has_failed: AtomicBool,
 }
 
 impl RawFile {
     pub fn new(entry: RawFileRef, content: Option<Bytes>) -> Arc<Self> {
-        Arc::new(Self { entry, has_failed: content.is_none().into(), content })
+        Arc::new(Self { entry, has_failed: content.is_none().into(), content, on_disk: None })
+    }
+
+    pub fn unmapped(entry: RawFileRef, on_disk: Arc<OnDemandFile>) -> Arc<Self> {
+        Arc::new(Self { entry, content: None, on_disk: Some(on_disk), has_failed: true.into() })
     }
 
     fn or_fail<T>(&self, read: Option<T>) -> Result<T, ScanStopped> {
@@ -107,6 +114,19 @@ impl RawDamage {
 }
 
 impl RawFiles {
+    /// Reads the files that could not be mapped from the disk again, before any is called lost.
+    ///
+    /// # Errors
+    /// One is intact, or an [`crate::Obstacle`] hides whether it is. The message is for operators.
+    pub fn check_none_is_back(&self) -> Result<(), String> {
+        let mut unmapped = self.files.iter().filter_map(|file| file.on_disk.as_ref());
+        let back = unmapped.find(|one| one.crc32() == Some(one.file().crc32));
+        back.map_or(Ok(()), |one| {
+            let name = &one.file().name;
+            Err(format!("{name} could not be read earlier and seems intact now: restart its node"))
+        })
+    }
+
     /// Reads all files.
     pub fn verify(&self) -> RawDamage {
         let damaged = self.files.iter().filter(|file| file.is_damaged());

@@ -166,7 +166,12 @@ impl RawStore {
         files: &dyn ImmutableFiles,
         log_time_ms: i64,
     ) -> Result<Self, StorageError> {
-        let open = |entry: &RawFileRef| Ok(RawFile::new(entry.clone(), map(&entry.file, files)?));
+        let open = |entry: &RawFileRef| {
+            Ok(match map(&entry.file, files)? {
+                None => RawFile::unmapped(entry.clone(), files.on_demand(&entry.file)),
+                content => RawFile::new(entry.clone(), content),
+            })
+        };
         let RawManifest {
             next,
             first,

@@ -35,11 +35,18 @@ impl Cluster {
         join_all(self.other_replicas(shard).into_iter().map(ask)).await
     }
 
-    /// Verifies the files of the local replica. `None` if it does not run.
-    pub async fn raw_damage_here(&self, shard: ShardId) -> Option<RawDamage> {
+    /// Verifies the files of the local replica.
+    ///
+    /// # Errors
+    /// It does not run, or it would read more after a restart.
+    pub async fn raw_damage_here(&self, shard: ShardId) -> Result<RawDamage, String> {
         let local = self.local().clone();
-        let verify = move || Some(local.glance(shard, ShardState::saved_raw)?.verify());
-        tokio::task::spawn_blocking(verify).await.ok()?
+        let verify = move || {
+            let files = local.glance(shard, ShardState::saved_raw);
+            let files = files.ok_or("there is no such replica here")?;
+            files.check_none_is_back().map(|()| files.verify())
+        };
+        tokio::task::spawn_blocking(verify).await.map_err(|panic| panic.to_string())?
     }
 
     /// The other replicas that have all events below a number, and no damaged file of them.

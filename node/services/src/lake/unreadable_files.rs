@@ -96,8 +96,13 @@ async fn damaged_everywhere_below(
     shard: ShardId,
     below: u64,
 ) -> Result<u64, String> {
-    let Some(cluster) = router.cluster() else { return Ok(below) };
-    let here = cluster.raw_damage_here(shard).await.and_then(|here| here.numbers.first().cloned());
+    let Some(cluster) = router.cluster() else {
+        let files =
+            look(router, shard, ShardState::saved_raw).await.ok_or_else(|| silent(shard))?;
+        let check = move || files.check_none_is_back().map(|()| below);
+        return tokio::task::spawn_blocking(check).await.map_err(|panic| panic.to_string())?;
+    };
+    let here = cluster.raw_damage_here(shard).await?.numbers.first().cloned();
     let mut lost = here.ok_or_else(|| silent(shard))?.start..below;
     for (member, damage) in cluster.raw_damage_elsewhere(shard).await {
         let damage =

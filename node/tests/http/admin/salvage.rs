@@ -78,10 +78,15 @@ async fn damaged_raw_events_and_a_damaged_snapshot_are_only_given_up_on_request(
     node.restart_with(|_| {}).await;
     assert!(give_up(&node).await.body.to_string().contains("can read the file"));
     node.stop().await;
+    let intact = std::fs::read(&file).expect("reads");
     std::fs::write(&file, "damaged").expect("writes");
     assert!(salvage(&node, &["--yes"]).1.contains("nothing to salvage"));
     node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
     until(&node, "/health", "raw events of shard 0 cannot be written").await;
+    std::fs::write(&file, intact).expect("writes");
+    let refused = give_up(&node).await.body.to_string();
+    assert!(refused.contains("restart its node"), "{refused}");
+    std::fs::write(&file, "damaged").expect("writes");
     assert_eq!(give_up(&node).await.body, json!({"go_on": 0}));
     let by_user = node.get("/v1/query?metric=*&range=1h&group_by=user_id").await.body;
     assert_eq!(by_user["receipt"]["complete"], false, "{by_user}");
