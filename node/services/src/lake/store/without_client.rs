@@ -50,6 +50,10 @@ impl Store {
         match *self {}
     }
 
+    pub fn cached_copy(&self, _: &HistoryFile) -> Result<Option<Bytes>, String> {
+        match *self {}
+    }
+
     pub fn kept(&self, _: &HistoryFile) -> Option<Bytes> {
         match *self {}
     }
