@@ -70,13 +70,13 @@ export function Shell() {
       <a href="#main" className="sr-only focus:not-sr-only focus:absolute focus:p-2">
         Skip to the numbers
       </a>
-      <header className="flex flex-wrap items-center gap-x-4 gap-y-2 py-3 lg:gap-x-6">
+      <header className="flex flex-wrap items-center gap-x-4 gap-y-2 py-3 min-[1440px]:gap-x-6">
         <Link to="/" search={kept} className="flex items-center gap-2 font-semibold tracking-tight">
           <img src="/assets/icon.svg" alt="" width={22} height={22} /> Tallymesh
         </Link>
         <nav
           aria-label="Pages"
-          className="flex gap-1 overflow-x-auto max-xl:order-last max-xl:w-full"
+          className="flex gap-1 overflow-x-auto max-xl:order-last max-xl:w-full xl:max-[1440px]:gap-0"
         >
           {PAGES.map(({ to, label, icon }) => (
             <Link
