@@ -51,6 +51,7 @@ use crate::config;
 use crate::config::tables::{TABLES, TableName};
 use disk_budget::DiskBudget;
 use maintenance::Maintenance;
+pub(crate) use store::InOrder;
 pub use store::StoreListing;
 use store::{Access, Classes, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
 

@@ -369,6 +369,7 @@ fn order_of(
         shards: Default::default(),
         back: Some(back),
         waits: None,
+        partial_passes: [].into(),
         lost_files: Vec::new(),
         earlier: None,
         is_repeated: false,

@@ -146,6 +146,7 @@ pub async fn start(
         shards: Default::default(),
         back: None,
         waits: None,
+        partial_passes: [].into(),
         lost_files: Vec::new(),
         earlier: None,
         is_repeated: false,

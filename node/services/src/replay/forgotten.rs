@@ -129,8 +129,8 @@ pub fn warnings(state: &MetaState) -> Vec<String> {
 mod tests {
     use tallymesh_protocol::query::events::ShardEventsQuery;
 
-    use super::super::order::{EventDeletion, PASS_EVENTS, ShardProgress, Stage};
-    use super::super::unreadable_files::{next_order, tests::order};
+    use super::super::order::{EventDeletion, PASS_EVENTS, ShardProgress, Stage, UnreadableFile};
+    use super::super::unreadable_files::{PartialPass, next_order, tests::order};
     use super::*;
 
     fn person(n: u64) -> ForgottenPerson {
@@ -174,6 +174,40 @@ mod tests {
         assert_eq!(next_order(&waiting, 2).map(|(_, next)| next.number), Some(2));
         report(&mut order, 0, Stage::Done, 3);
         assert_eq!((order.ended_ms, order.taken()), (Some(500), PASS_EVENTS + 8));
+    }
+
+    fn wait(order: &mut Order, shard: u16, file: &str) {
+        let unread = UnreadableFile { file: file.to_owned(), why: String::new(), is_raw: true };
+        order.wait(ShardId(shard), &unread, 0);
+    }
+
+    #[test]
+    fn while_a_file_is_away_shards_read_their_events_once_and_count_each_once() {
+        let passing = |order: &Order| [0, 1].map(|shard| order.needs_partial_pass(shard));
+        let mut order = request(1, &[7]);
+        report(&mut order, 0, Stage::Ready, 5);
+        wait(&mut order, 1, "a");
+        assert_eq!(passing(&order), [false, false], "it may be back in a second");
+        wait(&mut order, 1, "a");
+        assert_eq!(passing(&order), [true, true]);
+        assert_eq!(passing(&Order { back: None, ..order.clone() }), [false, false]);
+        order.note_partial_pass(0, Some(PartialPass { taken: 5, skipped: 0 }), 0);
+        order.note_partial_pass(1, Some(PartialPass { taken: 2, skipped: 3 }), 0);
+        wait(&mut order, 1, "a");
+        assert_eq!((passing(&order), order.taken()), ([false, false], 7));
+        assert_eq!([0, 1].map(|shard| order.needs_reading(shard)), [false, true]);
+        assert!(order.wait_message().is_some_and(|message| message.contains("3 files")));
+        wait(&mut order, 1, "b");
+        assert_eq!(passing(&order), [false, true]);
+    }
+
+    #[test]
+    fn nobody_waits_for_a_shard_that_is_done() {
+        let mut order = request(1, &[7]);
+        wait(&mut order, 1, "a");
+        report(&mut order, 1, Stage::Done, 0);
+        wait(&mut order, 1, "a");
+        assert!(order.needs_reading(0));
     }
 
     #[test]

@@ -77,6 +77,10 @@ pub struct Order {
     /// Set while the replay waits for a file that cannot be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<FileWait>,
+    /// The shards that have made a partial pass while it waited, each with the number of files that
+    /// it skipped.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub partial_passes: BTreeMap<u16, u64>,
     /// Unreadable files of raw events that an operator has declared lost.
     #[serde(default, rename = "given_up", skip_serializing_if = "Vec::is_empty")]
     pub lost_files: Vec<String>,
@@ -209,6 +213,12 @@ impl Order {
         self.earlier.unwrap_or_default().taken + shares.map(|share| share.taken).sum::<u64>()
     }
 
+    /// Makes it run again, after shards were set back.
+    fn reopen(&mut self) {
+        (self.ended_ms, self.waits, self.is_repeated) = (None, None, true);
+        self.partial_passes.clear();
+    }
+
     /// Records what the leader of a shard has reported.
     pub(super) fn note(&mut self, shard: u16, mut share: ShardProgress) {
         if let Some(before) = self.shards.get(&shard) {
@@ -219,12 +229,19 @@ impl Order {
                 share.taken = share.taken.max(before.taken);
             }
         }
+        if share.stage > Stage::Reading {
+            self.partial_passes.entry(shard).and_modify(|skipped| *skipped = 0);
+        }
         self.shards.insert(shard, share);
     }
 
     /// Ends the order if all shards are done. Shards that may have more events of its people begin
     /// another pass instead, under `next_number`.
     pub(super) fn conclude(&mut self, shards: u16, now_ms: i64, next_number: u64) {
+        // An earlier leader may have failed on a file that the next one could read.
+        if self.waits.as_ref().is_some_and(|waits| self.stage(waits.shard) == Stage::Done) {
+            self.waits = None;
+        }
         if !self.has_all(shards, Stage::Done) {
             return;
         }
@@ -262,8 +279,12 @@ pub struct FileWait {
 }
 
 impl FileWait {
-    /// Explanation for operators.
-    pub fn message(&self) -> String {
+    /// Explanation for operators. `skipped` is the number of files that partial passes left out.
+    pub fn message(&self, skipped: u64) -> String {
+        let others = match skipped {
+            0 | 1 => String::new(),
+            all => format!("In all, {all} files are still to be searched. "),
+        };
         let UnreadableFile { file, why, is_raw } = &self.unread;
         let how = if *is_raw {
             format!("; to go on without its events: tallymesh events give-up '{file}'")
@@ -271,8 +292,8 @@ impl FileWait {
             "; if it is lost: tallymesh lake repair".to_owned()
         };
         format!(
-            "waits for the file {file}, which cannot be read: {why}. It goes on by itself when it \
-             can{how}"
+            "waits for the file {file}, which cannot be read: {why}. {others}It goes on by itself \
+             when it can{how}"
         )
     }
 }

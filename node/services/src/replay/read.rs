@@ -1,6 +1,8 @@
 //! Reads the raw events of one shard for a replay, and turns them into the rows from which new
 //! windows are built. This runs on a thread of its own.
 
+mod opener;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,6 +31,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+pub use self::opener::IfUnreadable;
+use self::opener::Opener;
 use super::order::{ForgottenPerson, Order, PASS_EVENTS, UnreadableFile};
 use crate::lake::History;
 use crate::lake::unreadable_files::own_file;
@@ -77,6 +81,15 @@ pub struct ShardEvents {
     /// still counted. UTC milliseconds.
     pub forgot_ms: Option<i64>,
     pub takes: Option<DeletionScan>,
+    pub if_unreadable: IfUnreadable,
+}
+
+/// What a reading has learned about the history files.
+pub struct FilesRead {
+    /// Which of them hold events that it found to delete.
+    pub holders: Holders,
+    /// Number of those that it could not read.
+    pub skipped: u64,
 }
 
 /// Finds the events to delete.
@@ -170,7 +183,6 @@ impl ShardEvents {
     /// Reads all events, sends the results to `pieces` one log entry at a time, and counts the
     /// events in `read`. If this fails, the entries must not be used, because days may be
     /// incomplete. If `again` is `None`, events are only deleted, so incomplete days do not matter.
-    /// Returns in which files it found events to delete.
     ///
     /// # Errors
     /// See [`ReplayError`].
@@ -182,27 +194,20 @@ impl ShardEvents {
         history: &Arc<History>,
         pieces: &mpsc::Sender<Piece>,
         read: &AtomicU64,
-    ) -> Result<Holders, ReplayError> {
+    ) -> Result<FilesRead, ReplayError> {
+        let files = history.events_in_order(router, self.raw.left().to_vec());
+        let opener = RefCell::new(Opener::new(history, files, self.if_unreadable));
         let (ahead_ms, forgot_ms) = (self.ahead_ms, self.forgot_ms);
         let Self { shard, attempt, raw, asked, counted, first_ms, border, days, takes, .. } = self;
         let waits = Handle::current();
-        // The last file that was opened, with the reason why it could not be read.
-        let last = RefCell::new(None);
         // Files are read one after the other, so an event is from the file that was opened last.
         let (holders, reading) = (RefCell::new(Holders::default()), RefCell::new(None));
-        let files = RefCell::new(history.events_in_order(router, raw.left().to_vec()));
         let open = |kept: &KeptFile| {
-            let next = waits.block_on(files.borrow_mut().next());
-            let (_, opened) = next.filter(|(next, _)| next.file.name == kept.file.name)?;
             if takes.is_some() {
                 holders.borrow_mut().note(attempt, &kept.file, false);
                 *reading.borrow_mut() = Some(kept.file.clone());
             }
-            let why =
-                opened.as_ref().map_or_else(ToString::to_string, |_| "it is damaged".to_owned());
-            *last.borrow_mut() =
-                Some(UnreadableFile { file: kept.file.name.clone(), why, is_raw: true });
-            opened.ok()
+            opener.borrow_mut().open(kept)
         };
         let is_of_people = again.is_none();
         let needs_properties = again.as_ref().is_some_and(Recounter::needs_properties);
@@ -290,6 +295,7 @@ impl ShardEvents {
             again.push(&raw.event, time_ms, raw.number);
             if again.bytes() >= PIECE_BYTES { send(again.take()) } else { Ok(()) }
         });
+        let last = RefCell::new(opener.borrow_mut().last.take());
         let stopped = |why: ScanStopped| match why {
             ScanStopped::TooManyCells { .. } => too_many(is_of_people),
             ScanStopped::History => match last.take().or_else(|| damaged_here(&raw, shard, router))
@@ -353,8 +359,9 @@ impl ShardEvents {
             );
             return Err(ReplayError::Permanent(why));
         }
+        let files = FilesRead { holders: holders.take(), skipped: opener.borrow().skipped };
         if is_of_people {
-            return Ok(holders.take());
+            return Ok(files);
         }
         // Raw events may have been deleted since the days were checked, or without a record of it,
         // as older builds did. The swap cannot be undone, so every day is compared.
@@ -378,7 +385,7 @@ impl ShardEvents {
                 "some raw events of {} no longer exist: start again without that day",
                 &rfc3339(day_ms)[..10]
             ))),
-            None => Ok(holders.take()),
+            None => Ok(files),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Handles replays that are waiting for an unreadable file. Operators can see which file it is.
 //! Other replays go first meanwhile, and the file is retried at growing intervals. The replay
-//! continues when the file is readable, or when an operator declares it lost.
+//! continues when the file is readable, or when an operator declares it lost. Until then, a
+//! request to forget people deletes what can be read (`worker/partial.rs`).
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
@@ -9,17 +10,35 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 
-use super::order::{FileWait, Order, Stage, UnreadableFile, running, update_as};
+use super::order::{FileWait, Order, PASS_EVENTS, Stage, UnreadableFile, running, update_as};
 use crate::lake::unreadable_files::has_windows;
 use crate::node::pause;
 
 /// Initial and maximum interval between attempts, in milliseconds. The interval doubles each time.
 const PAUSE_MS: i64 = 1_000;
 const PAUSE_MAX_MS: i64 = 600_000;
+/// Number of failed retries before partial passes begin. A brief failure is not worth their reading.
+const RETRIES_BEFORE_PARTIAL_PASS: u32 = 1;
+
+/// The result of a pass over those events of a shard that can be read.
+#[derive(Clone, Copy)]
+pub(super) struct PartialPass {
+    /// Number of events that it deleted.
+    pub taken: u64,
+    /// Number of files that it could not read.
+    pub skipped: u64,
+}
 
 impl Order {
     /// Makes the order wait for a file.
     pub fn wait(&mut self, shard: ShardId, unread: &UnreadableFile, now_ms: i64) {
+        if self.stage(shard.0) == Stage::Done {
+            return;
+        }
+        if !self.waits_for(&unread.file) {
+            // The last file is back, and others that were skipped may be, too.
+            self.partial_passes.retain(|_, skipped| *skipped == 0);
+        }
         // Count attempts across all files, because different nodes may fail on different files.
         let times = self.waits.as_ref().map_or(0, |waits| waits.times.saturating_add(1));
         let until_ms = now_ms.saturating_add((PAUSE_MS << times.min(16)).min(PAUSE_MAX_MS));
@@ -34,7 +53,39 @@ impl Order {
 
     /// Says which file the order waits for. One that has failed meanwhile no longer does.
     pub fn wait_message(&self) -> Option<String> {
-        self.waits.as_ref().filter(|_| self.is_running()).map(FileWait::message)
+        let waits = self.waits.as_ref().filter(|_| self.is_running())?;
+        Some(waits.message(self.partial_passes.values().sum()))
+    }
+
+    /// Whether a shard should read its events now. While another waits, that would be in vain.
+    pub(super) fn needs_reading(&self, shard: u16) -> bool {
+        self.stage(shard) == Stage::Reading
+            && self.waits.as_ref().is_none_or(|waits| waits.shard == shard)
+    }
+
+    /// Whether a shard should delete the events that it can read. Other deletions cannot be done in
+    /// parts, because they recompute metrics.
+    pub(super) fn needs_partial_pass(&self, shard: u16) -> bool {
+        !self.people().is_empty()
+            && self.waits.as_ref().is_some_and(|waits| waits.times >= RETRIES_BEFORE_PARTIAL_PASS)
+            && self.stage(shard) == Stage::Reading
+            && !self.partial_passes.contains_key(&shard)
+    }
+
+    /// Records a partial pass, or with `None` that the shard makes none.
+    pub(super) fn note_partial_pass(&mut self, shard: u16, pass: Option<PartialPass>, now_ms: i64) {
+        self.partial_passes.insert(shard, pass.map_or(0, |pass| pass.skipped));
+        let Some(PartialPass { taken, .. }) = pass else { return };
+        let earlier = self.earlier.get_or_insert_default();
+        (earlier.taken, earlier.ended_ms) = (earlier.taken + taken, now_ms);
+        // What the shard had found before is among these. But a late report must not hide that a
+        // later pass was full.
+        if let Some(share) = self.shards.get_mut(&shard)
+            && share.stage == Stage::Reading
+            && (share.taken < PASS_EVENTS || self.waits.is_some())
+        {
+            share.taken = 0;
+        }
     }
 
     /// Whether it is too early to try the file again.
@@ -133,6 +184,7 @@ pub(super) mod tests {
             shards: [(0, share(Stage::Ready)), (1, share(Stage::Reading))].into(),
             back: None,
             waits: None,
+            partial_passes: [].into(),
             lost_files: Vec::new(),
             earlier: None,
             is_repeated: false,
@@ -160,7 +212,7 @@ pub(super) mod tests {
         assert_eq!((&pauses[..3], pauses[11]), ([1_000, 2_000, 4_000].as_slice(), PAUSE_MAX_MS));
         assert_eq!(all[0].1.stage(0), Stage::Reading, "another one may have its place");
         assert!(all[0].1.waits.as_ref().is_some_and(|waits| {
-            waits.message().contains("the file a, which cannot be read: the store is away")
+            waits.message(0).contains("the file a, which cannot be read: the store is away")
         }));
         // All of its windows are ready, so it goes first.
         all[0].1.shards = [0, 1]

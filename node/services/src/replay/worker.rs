@@ -7,6 +7,7 @@
 
 mod frequent_keys;
 mod outdated;
+mod partial;
 mod swap;
 
 use std::sync::Arc;
@@ -35,7 +36,9 @@ use super::days;
 use super::files::{FilesSeen, files_of};
 use super::holders::HoldersSeen;
 use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
-use super::read::{DeletionScan, PassLimits, Piece, ReplayError, ShardEvents};
+use super::read::{
+    DeletionScan, FilesRead, IfUnreadable, PassLimits, Piece, ReplayError, ShardEvents,
+};
 use super::unreadable_files::next_order;
 use super::{forgotten, overflow, uncounted};
 use crate::lake::History;
@@ -122,17 +125,26 @@ impl Replays {
         let led: Vec<ShardId> = led.collect();
         self.give_up_others(&led, running).await;
         // A shard can only build windows for one order at a time.
-        let Some((tenant, order)) = next_order(running, self.router.shards()) else { return true };
-        if order.is_paused(self.router.clock().wall_ms()) {
+        let Some(next @ (tenant, order)) = next_order(running, self.router.shards()) else {
             return true;
+        };
+        if order.is_paused(self.router.clock().wall_ms()) {
+            return self.pass_partially(running, &led).await;
         }
+        // With many orders that wait, the next one may never be paused.
+        let has_passed = self.pass_partially(std::slice::from_ref(next), &led).await;
+        self.advance(tenant, order, led).await && has_passed
+    }
+
+    /// Takes an order one stage further. Returns `false` after a failure that may be temporary.
+    async fn advance(&self, tenant: &Tenant, order: &Order, led: Vec<ShardId>) -> bool {
         let due: Vec<ShardId> =
             led.into_iter().filter(|shard| order.stage(shard.0) < Stage::Done).collect();
         if order.has_all(self.router.shards(), Stage::Ready) {
             self.swap_all(tenant, order, &due).await;
             return true;
         }
-        for shard in due.into_iter().filter(|shard| order.stage(shard.0) < Stage::Ready) {
+        for shard in due.into_iter().filter(|shard| order.needs_reading(shard.0)) {
             match self.make(tenant, order, shard).await {
                 Ok(share) => self.record_progress(tenant, order, shard, share).await,
                 Err(ReplayError::Transient(why)) => {
@@ -260,6 +272,19 @@ impl Replays {
         }
         outdated::check(self.router.agreed().state(), tenant, order)
             .map_err(ReplayError::Permanent)?;
+        Ok(self.build(tenant, order, shard, number, IfUnreadable::Stop).await?.0)
+    }
+
+    /// Reads the events of a shard into the replay with this number, which is then ready for its
+    /// swap. Also returns how many files were skipped.
+    async fn build(
+        &self,
+        tenant: &Tenant,
+        order: &Order,
+        shard: ShardId,
+        number: u64,
+        if_unreadable: IfUnreadable,
+    ) -> Result<(ShardProgress, u64), ReplayError> {
         let attempt = self.ids.next() as u64;
         let has_passes = self.router.agreed().state().all_read(FORMAT_PASSES);
         if has_passes && order.back.is_some() {
@@ -275,6 +300,7 @@ impl Replays {
             .await?;
         let _reading = self.history.reading();
         let source = self.source(tenant, order, shard, attempt, has_passes).await?;
+        let source = ShardEvents { if_unreadable, ..source };
         let identities = self
             .router
             .agreed()
@@ -345,7 +371,7 @@ impl Replays {
                 self.record_progress(tenant, order, shard, share).await;
             }
         }
-        let holders =
+        let FilesRead { holders, skipped } =
             reading.await.map_err(|error| ReplayError::Transient(error.to_string()))??;
         self.holders.set(shard, holders);
         self.check_size(shard).await?;
@@ -361,11 +387,10 @@ impl Replays {
             .await?;
         let status = self.look(shard, ShardState::replay_status).await?;
         match status.filter(|status| status.attempt == attempt && status.is_whole) {
-            Some(status) => Ok(ShardProgress {
-                stage: Stage::Ready,
-                read: read.load(Ordering::Relaxed),
-                taken: status.taken,
-            }),
+            Some(ReplayStatus { taken, .. }) => {
+                let read = read.load(Ordering::Relaxed);
+                Ok((ShardProgress { stage: Stage::Ready, read, taken }, skipped))
+            }
             None => Err(ReplayError::Transient(
                 "another node has started to replay the shard, too".to_owned(),
             )),
@@ -506,6 +531,7 @@ impl Replays {
             ahead_ms,
             forgot_ms,
             takes,
+            if_unreadable: IfUnreadable::Stop,
         })
     }
 }

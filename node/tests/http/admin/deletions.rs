@@ -1,6 +1,8 @@
 //! Deleting events: every count becomes what it would have been without them, and corrected events
 //! can be sent in their place.
 
+#[cfg(feature = "lake")]
+mod partial;
 mod timing;
 
 use serde_json::{Value, json};

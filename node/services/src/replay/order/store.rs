@@ -104,7 +104,7 @@ pub fn resume(
     };
     let orders = Vec::from_iter(with_versions(state).filter(|(.., order)| was_under_way(order)));
     for (tenant, version, mut order) in orders {
-        (order.ended_ms, order.waits, order.is_repeated) = (None, None, true);
+        order.reopen();
         order.shards.values_mut().for_each(|share| share.stage = Stage::Reading);
         state.apply(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?)?;
     }
@@ -127,7 +127,7 @@ pub fn repeat(
         let ended_ms = before.ended_ms.unwrap_or(i64::MAX);
         for (shard, _) in set_back.iter().filter(|(_, time_ms)| **time_ms <= ended_ms) {
             order.shards.entry(*shard).and_modify(|share| share.stage = Stage::Reading);
-            (order.ended_ms, order.waits, order.is_repeated) = (None, None, true);
+            order.reopen();
         }
         if order != before {
             if let Some(deletion) = &mut order.back {

@@ -58,7 +58,7 @@ impl Replays {
     }
 
     /// Swaps the windows of a shard. Returns its new stage, or `None` if nothing changed.
-    async fn swap(
+    pub(super) async fn swap(
         &self,
         tenant: &Tenant,
         order: &Order,
