@@ -544,6 +544,7 @@ mod tests {
             compared: None,
             late_open: None,
             lacks_only_gaps: false,
+            lacks_share: false,
             watermark: None,
             freshness_ms: 0,
             error: BTreeMap::from([("p95".to_owned(), 0.01), ("users".to_owned(), 0.0)]),

@@ -254,7 +254,7 @@ impl AnswerCache {
         let init = async {
             let began = self.clock.monotonic();
             match evaluate.await {
-                Ok(answer) if !answer.receipt.has_read_all() => {
+                Ok(answer) if !answer.receipt.is_cacheable() => {
                     Err(Uncacheable::Partial(answer.into()))
                 }
                 Ok(answer) => Ok(Arc::new(self.to_cached(answer, changes, began))),
@@ -309,7 +309,7 @@ impl AnswerCache {
         let guard = RefreshGuard(kept);
         let began = self.clock.monotonic();
         match evaluate.await {
-            Ok(answer) if answer.receipt.has_read_all() => {
+            Ok(answer) if answer.receipt.is_cacheable() => {
                 self.stats.misses.add(1);
                 let next = Arc::new(self.to_cached(answer, changes, began));
                 self.kept.insert(key, next.clone()).await;

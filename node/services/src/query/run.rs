@@ -213,6 +213,8 @@ impl Run {
         let mut answer = self.answer_as_planned(prepared).await?;
         answer.receipt.lost = self.lost(prepared);
         answer.receipt.complete &= answer.receipt.lost.is_none();
+        // Only now, because a formula takes the missing groups of an incomplete part for unknown.
+        answer.receipt.complete &= !answer.receipt.lacks_share;
         Ok(answer)
     }
 
@@ -299,7 +301,7 @@ impl Run {
         })
         .await?;
         answer.receipt.sampled = sampled;
-        answer.receipt.complete &= knows_share;
+        answer.receipt.lacks_share = !knows_share;
         // A property may occur only in the events that are archived.
         if prepared.reads_events() && answer.receipt.archived.is_empty() {
             self.check_names(prepared, &answer).await?;

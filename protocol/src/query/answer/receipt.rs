@@ -60,6 +60,10 @@ pub struct Receipt {
     /// this, so it is not sent.
     #[serde(skip)]
     pub lacks_only_gaps: bool,
+    /// Whether the weights behind `sampled` could not be read. The values do not depend on them.
+    /// Clients only see that the result is not complete.
+    #[serde(skip)]
+    pub lacks_share: bool,
     /// Start of the time range that was read.
     #[schema(format = DateTime)]
     pub from: String,
@@ -231,6 +235,11 @@ impl Receipt {
         self.shards.answered == self.shards.asked && self.archived.is_empty()
     }
 
+    /// Whether nothing is missing that the next attempt might be able to read.
+    pub fn is_cacheable(&self) -> bool {
+        self.has_read_all() && !self.lacks_share
+    }
+
     /// Combines the receipts of two answers for the same range, where `second` was read later. The
     /// result gives the weaker guarantee of the two.
     pub fn then(self, second: Self) -> Self {
@@ -247,6 +256,7 @@ impl Receipt {
             lost: self.lost.or(second.lost),
             complete: self.complete && second.complete,
             lacks_only_gaps: false,
+            lacks_share: self.lacks_share || second.lacks_share,
             rounded: self.rounded || second.rounded,
             shards: if self.shards.answered < second.shards.answered {
                 self.shards

@@ -16,6 +16,7 @@ fn receipt(
         compared: None,
         late_open: None,
         lacks_only_gaps: false,
+        lacks_share: false,
         watermark: Some(watermark.to_owned()),
         freshness_ms,
         error: BTreeMap::new(),

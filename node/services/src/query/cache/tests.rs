@@ -57,6 +57,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         compared: None,
         late_open: None,
         lacks_only_gaps: false,
+        lacks_share: false,
         watermark: None,
         freshness_ms: 3,
         error: Default::default(),
@@ -260,6 +261,22 @@ async fn errors_and_partial_answers_are_not_cached() {
     assert_eq!(ask(Ok(answer(1, 3))).await.expect("told").receipt.from, "1");
     assert_eq!(ask(Ok(answer(2, 4))).await.expect("told").receipt.from, "2");
     assert_eq!(ask(Ok(answer(3, 4))).await.expect("kept").receipt.from, "2");
+}
+
+#[tokio::test]
+async fn an_answer_with_an_unknown_share_is_not_cached_and_replaces_none() {
+    let bench = bench(|c| c.jitter = Period::ZERO);
+    let ask_without_share = async || {
+        // It is that of a formula whose first part lacks the share.
+        let first = Receipt { lacks_share: true, ..answer(9, 4).receipt };
+        let both = Answer { receipt: first.then(answer(9, 4).receipt), ..answer(9, 4) };
+        let got = bench.cache.answer(cache_key("a", false), |_| 0, async { Ok(both) }).await;
+        got.expect("answered").receipt.from
+    };
+    assert_eq!(ask_without_share().await, "9");
+    assert_eq!(bench.ask(cache_key("a", false)).await, (1, None));
+    bench.clock.turn(45);
+    assert_eq!(ask_without_share().await, "1");
 }
 
 #[tokio::test]

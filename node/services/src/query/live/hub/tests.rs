@@ -65,6 +65,7 @@ impl Source for Fake {
                 compared: None,
                 late_open: None,
                 lacks_only_gaps: false,
+                lacks_share: false,
                 watermark: None,
                 freshness_ms: 0,
                 error: BTreeMap::new(),

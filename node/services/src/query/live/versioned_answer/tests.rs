@@ -16,6 +16,7 @@ fn receipt(answered: u32, watermark: u32) -> Receipt {
         compared: None,
         late_open: None,
         lacks_only_gaps: false,
+        lacks_share: false,
         watermark: Some(format!("2026-01-01T00:00:{watermark:02}Z")),
         freshness_ms: u64::from(watermark),
         error: BTreeMap::new(),
