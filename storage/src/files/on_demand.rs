@@ -86,6 +86,29 @@ impl OnDemandFile {
         Some(Bytes::from_owner(InUse(content)))
     }
 
+    /// Like [`Self::read`], for those who are about to give the file up. `None` only if it is
+    /// missing or has the wrong length.
+    ///
+    /// # Errors
+    /// It may be intact. Only an operator can tell a bad sector from a volume that is away for a
+    /// moment, so the message says what to do in either case.
+    pub fn read_unless_lost(&self) -> Result<Option<Bytes>, String> {
+        use io::ErrorKind::{InvalidData, NotFound};
+        let Source::Directory(_, dir) = &self.source else { return Ok(self.read()) };
+        let content = self.content(&mut self.state.lock());
+        let path = dir.join(&self.file.name);
+        let path = path.display();
+        match content {
+            Ok(content) => Ok(Some(Bytes::from_owner(InUse(content)))),
+            Err(error) if self.is_excused() => Err(format!("{path} cannot be read now: {error}")),
+            Err(error) if matches!(error.kind(), NotFound | InvalidData) => Ok(None),
+            Err(error) => Err(format!(
+                "{path} cannot be read: {error}; try again, or move it out of its directory if it \
+                 stays unreadable"
+            )),
+        }
+    }
+
     /// Reads the file and returns its CRC. `None` if it is lost. If it cannot be read through no
     /// fault of the disk, this is the CRC that it was written with, so that the replica is not
     /// taken for a wrong one.

@@ -117,14 +117,18 @@ impl RawFiles {
     /// Reads the files that could not be mapped from the disk again, before any is called lost.
     ///
     /// # Errors
-    /// One is intact, or an [`crate::Obstacle`] hides whether it is. The message is for operators.
+    /// One is intact, or an I/O error hides whether it is. The message is for operators.
     pub fn check_none_is_back(&self) -> Result<(), String> {
-        let mut unmapped = self.files.iter().filter_map(|file| file.on_disk.as_ref());
-        let back = unmapped.find(|one| one.crc32() == Some(one.file().crc32));
-        back.map_or(Ok(()), |one| {
-            let name = &one.file().name;
-            Err(format!("{name} could not be read earlier and seems intact now: restart its node"))
-        })
+        for unmapped in self.files.iter().filter_map(|file| file.on_disk.as_ref()) {
+            let (file, content) = (unmapped.file(), unmapped.read_unless_lost()?);
+            if content.is_some_and(|content| crc32fast::hash(&content) == file.crc32) {
+                return Err(format!(
+                    "{} could not be read earlier and seems intact now: restart its node",
+                    file.name
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Reads all files.

@@ -88,6 +88,17 @@ impl KeptFile {
         }
     }
 
+    /// Like [`Self::content`], but `None` only if this replica certainly has no copy.
+    ///
+    /// # Errors
+    /// It has one that cannot be read. The message is for operators.
+    pub fn content_unless_lost(&self) -> Result<Option<Bytes>, String> {
+        match &self.content {
+            Content::Saved(saved) => saved.read_unless_lost(),
+            Content::New(_) | Content::Stored(_) => Ok(self.content()),
+        }
+    }
+
     /// Whether [`Self::content`] may have failed although nothing is wrong with this replica.
     pub fn is_excused(&self) -> bool {
         matches!(&self.content, Content::Saved(saved) if saved.is_excused())

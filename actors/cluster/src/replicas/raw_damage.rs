@@ -38,7 +38,7 @@ impl Cluster {
     /// Verifies the files of the local replica.
     ///
     /// # Errors
-    /// It does not run, or it would read more after a restart.
+    /// It does not run, or it might read more after a restart.
     pub async fn raw_damage_here(&self, shard: ShardId) -> Result<RawDamage, String> {
         let local = self.local().clone();
         let verify = move || {

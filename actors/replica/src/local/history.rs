@@ -457,8 +457,7 @@ impl LocalShards {
         let kept = self.running().iter().find_map(|shard| file_of(shard, name));
         let (kept, reader) =
             kept.zip(self.inner.history.get()).ok_or("no running replica here knows that file")?;
-        match reader.content_here(&kept) {
-            None if kept.is_excused() => Err("that file cannot be read now".to_owned()),
+        match kept.content_unless_lost()?.or_else(|| reader.content_here(&kept)) {
             None => reader.cached_copy(&kept),
             content => Ok(content),
         }

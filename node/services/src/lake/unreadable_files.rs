@@ -64,14 +64,19 @@ pub(super) fn other_replicas(router: &ShardRouter, shard: ShardId) -> BTreeSet<u
     router.cluster().map(|cluster| cluster.other_replicas(shard)).unwrap_or_default()
 }
 
-/// Checks that this node's cache has no intact copy of a file, and that every other replica says
-/// that it has none. Giving it up would delete that too.
+/// Checks that this node has no intact copy of a file, and that every other replica says that it
+/// has none. Giving it up would delete that too.
 pub(super) async fn check_no_copy(
     history: &History,
     router: &ShardRouter,
     shard: ShardId,
     file: &HistoryFile,
 ) -> Result<(), String> {
+    if let Some(kept) = kept_file(router, shard, &file.name).await?
+        && kept.content_unless_lost()?.is_some_and(|bytes| is_whole(file, &bytes))
+    {
+        return Err(format!("{} can be read again", file.name));
+    }
     if let Some(store) = &history.store
         && store.cached_copy(file)?.is_some_and(|bytes| is_whole(file, &bytes))
     {

@@ -83,6 +83,11 @@ async fn damaged_raw_events_and_a_damaged_snapshot_are_only_given_up_on_request(
     assert!(salvage(&node, &["--yes"]).1.contains("nothing to salvage"));
     node.restart_with(|config| config.lake.raw = ByteSize(0)).await;
     until(&node, "/health", "raw events of shard 0 cannot be written").await;
+    std::fs::remove_file(&file).expect("removes");
+    std::os::unix::fs::symlink(&file, &file).expect("links");
+    let refused = give_up(&node).await.body.to_string();
+    assert!(refused.contains("if it stays unreadable"), "{refused}");
+    std::fs::remove_file(&file).expect("removes");
     std::fs::write(&file, intact).expect("writes");
     let refused = give_up(&node).await.body.to_string();
     assert!(refused.contains("restart its node"), "{refused}");

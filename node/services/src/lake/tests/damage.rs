@@ -17,8 +17,10 @@ use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::shard::{ShardOptions, ShardState};
 use tallymesh_storage::windows::KeptFile;
 
-use super::{NEW_YEAR_MS, Node, file};
+use super::{NEW_YEAR_MS, Node, PATIENCE, file, until};
 use crate::lake::current::{Current, FileSource};
+use crate::lake::led;
+use crate::lake::unreadable_files::{check_no_copy, other_replicas};
 
 const NAME: &str = "default/rollups_1d/data/0-1.parquet";
 
@@ -116,5 +118,45 @@ async fn only_a_node_that_knows_a_file_says_that_it_has_no_copy() {
     // The replica drops its copy, and the store never got one.
     nodes[0].apply(ShardId(0), Move::Store { name: NAME.to_owned(), class: None }).await;
     assert_eq!(cluster.copy_at(holder, NAME).await, Ok(None));
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_on_any_replica_prevents_giving_up_even_if_it_cannot_be_read() {
+    let (store, shard) = (tempfile::tempdir().expect("a directory"), ShardId(0));
+    let nodes = Node::trio(store.path()).await;
+    let Node { router, history, .. } = &nodes[0];
+    until("the first leads, and all vote", async || {
+        nodes.iter().all(|node| node.router.is_ready())
+            && led(router) == [shard]
+            && other_replicas(router, shard).len() == 2
+    })
+    .await;
+    nodes[0].apply(shard, adding()).await;
+    let saved_as = |state: &ShardState| state.kept_files().next()?.saved_as().map(str::to_owned);
+    let mut paths = Vec::new();
+    for node in &nodes {
+        let (local, mut name) = (node.router.local(), None);
+        until("a snapshot has the file", async || {
+            node.router.capture_shard(shard, PATIENCE).await.expect("saves");
+            name = local.glance(shard, saved_as).flatten();
+            name.is_some()
+        })
+        .await;
+        paths.push(local.options().shard_dir(shard).join(name.expect("was saved")));
+    }
+    let lost = file(NAME);
+    let check = async || check_no_copy(history, router, shard, &lost).await;
+    std::fs::remove_file(&paths[2]).expect("removes");
+    for (path, intact) in paths.iter().zip(["can be read again", "another replica has"]) {
+        let refused = check().await.expect_err("it is intact");
+        assert!(refused.contains(intact), "{refused}");
+        std::fs::remove_file(path).expect("removes");
+        std::os::unix::fs::symlink(path, path).expect("links");
+        let refused = check().await.expect_err("it may be intact");
+        assert!(refused.contains(&format!("{} cannot be read", path.display())), "{refused}");
+        std::fs::remove_file(path).expect("removes");
+    }
+    assert_eq!(check().await, Ok(()));
     Node::stop_all(&nodes).await;
 }
