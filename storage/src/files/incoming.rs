@@ -87,6 +87,20 @@ impl ShardFiles {
         self.announce(spared)
     }
 
+    /// Takes over the files that have arrived through a separately opened handle on this directory,
+    /// so that [`Self::abandon`] deletes those that are not needed. Nobody may be fetching.
+    ///
+    /// # Errors
+    /// I/O errors while deleting partial files. The others are taken over all the same.
+    pub fn take_over_fetched(&self, other: &Self) -> Result<(), StorageError> {
+        let mut fetched = std::mem::take(&mut other.shared.committed.lock().expected);
+        let mut committed = self.shared.committed.lock();
+        fetched.retain(|name| !committed.is_needed(name) && self.disk.exists(&self.dir.join(name)));
+        committed.expected.extend(fetched);
+        drop(committed);
+        self.remove_arriving()
+    }
+
     /// Deletes what is left of interrupted transfers.
     ///
     /// # Errors

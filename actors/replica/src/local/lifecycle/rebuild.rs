@@ -43,6 +43,11 @@ impl Rebuild {
         }
         self.files.abandon(self.own_files.iter().cloned().collect())
     }
+
+    /// Leaves what was fetched to a replica that has opened meanwhile, and unlocks the directory.
+    fn hand_over(self, to: &ShardFiles) -> Result<(), StorageError> {
+        to.take_over_fetched(&self.files)
+    }
 }
 
 impl LocalShards {
@@ -87,7 +92,12 @@ impl LocalShards {
         let (shard, _changing) = (rebuild.shard, self.lock_replicas().await);
         // A recovery may have opened the replica, or written to its log.
         if !matches!(self.slot(shard), Some(Slot::Stopped(_))) {
-            // Nothing is cleaned up: a file that has just arrived may be the one that it lacked.
+            // Only the replica knows whether it needs a file that has just arrived. It deletes the
+            // others like those of any abandoned transfer.
+            if let Some(running) = self.shard(shard) {
+                let files = running.parts.snapshots.files().clone();
+                self.options().blocking.run(move || drop(rebuild.hand_over(&files))).await?;
+            }
             return Err("the replica has opened after all".to_owned());
         }
         let prepared = self.prepare_log(&rebuild).await;
@@ -156,5 +166,19 @@ mod tests {
         };
         rebuild.clean_up().expect("deletes");
         assert_eq!(disk.list(rebuild.files.dir()).expect("lists"), rebuild.own_files);
+    }
+
+    #[test]
+    fn replica_that_has_opened_meanwhile_keeps_only_the_fetched_files_that_it_needs() {
+        let disk = SimDisk::new();
+        let open = || ShardFiles::open(Arc::new(disk.clone()), "/0").expect("opens");
+        let (mut of_rebuild, of_replica) = (open(), open());
+        let needed = of_rebuild.write("keys", b"x").expect("writes");
+        of_replica.adopt(Some(1), [needed.name.clone()].into()).expect("opens");
+        let in_vain = of_rebuild.write("open", b"x").expect("writes");
+        of_rebuild.expect_also(vec![needed.clone(), in_vain]);
+        of_replica.take_over_fetched(&of_rebuild).expect("takes over");
+        of_replica.abandon([].into()).expect("deletes");
+        assert_eq!(disk.list(of_replica.dir()).expect("lists"), [needed.name]);
     }
 }
