@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use tallymesh_config::certs;
 use tallymesh_protocol::definition::MetricDefinition;
+use tallymesh_storage::disk::unless_missing;
 
 use crate::client::CliError;
 
@@ -154,7 +155,9 @@ impl Plan {
 
 /// The peer addresses that the directory's cluster used before.
 fn initial_members(file: &Path) -> Result<Option<Vec<SocketAddr>>, CliError> {
-    let Ok(text) = fs::read_to_string(file) else { return Ok(None) };
+    let text = unless_missing(fs::read_to_string(file))
+        .map_err(|e| CliError::Failed(format!("cannot read {}: {e}", file.display())))?;
+    let Some(text) = text else { return Ok(None) };
     let addresses = || {
         let table: toml::Table = text.parse().ok()?;
         let initial_members = table.get("cluster")?.get("join")?.as_array()?;
@@ -277,5 +280,13 @@ mod tests {
         let arguments = plan.arguments(&plan.nodes[1]);
         let join = arguments.iter().position(|argument| argument == "--join").expect("joins");
         assert_eq!(arguments[join + 1], format!("{},{}", plan.nodes[0].peer, plan.nodes[1].peer));
+    }
+
+    #[test]
+    fn file_that_cannot_be_read_is_not_taken_for_missing() {
+        let dir = tempfile::tempdir().expect("directory");
+        fs::write(dir.path().join(FILE), b"# Z\xfcrich").expect("written");
+        let refused = Plan::make(dir.path(), 1, "127.0.0.1:0").expect_err("not UTF-8").to_string();
+        assert!(refused.contains("cannot read"), "{refused}");
     }
 }
