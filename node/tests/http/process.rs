@@ -269,6 +269,27 @@ fn a_cut_table_says_that_there_is_more_also_as_csv() {
     }
 }
 
+#[tokio::test]
+async fn an_incomplete_later_page_of_a_csv_export_is_reported() {
+    let page = |uri: axum::http::Uri| {
+        let is_first = !uri.to_string().contains("cursor=");
+        let receipt = serde_json::json!({
+            "complete": is_first, "from": "", "to": "", "shards": {"asked": 1, "answered": 1},
+            "freshness_ms": 0, "error": {}, "sampled": 1, "other_share": 0, "sources": [],
+            "grain": "1m", "took_ms": 0,
+        });
+        let cursor = is_first.then_some([("tallymesh-cursor", "next")]);
+        std::future::ready((cursor, [("tallymesh-receipt", receipt.to_string())], "count\r\n1\r\n"))
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("its address"));
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(page)).into_future());
+    let mut command = program();
+    command.args(["query", "--metric", "a", "-o", "csv", "--url", &url]);
+    let (code, said) = tokio::task::spawn_blocking(move || run(command)).await.expect("runs");
+    assert_eq!((code, said.matches("INCOMPLETE").count()), (0, 1), "{said}");
+}
+
 #[test]
 fn output_that_nobody_reads_is_no_error_and_a_full_disk_is_one() {
     let dir = tempfile::tempdir().expect("temporary directory");
