@@ -170,6 +170,8 @@ struct PublisherState {
     lists: BTreeMap<(TableName, ShardId), FileList>,
     /// Files that belong to each table at present.
     needed: BTreeMap<TableName, BTreeSet<String>>,
+    /// Other files that a version has named since the last sweep. Clients may be reading them.
+    recently_named: BTreeSet<String>,
     /// Whether a client is waiting for the table that is being written. If so, the publisher does
     /// not pause.
     is_awaited: bool,

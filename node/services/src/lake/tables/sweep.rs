@@ -199,6 +199,9 @@ impl Tables {
         now_ms: i64,
     ) -> Result<(), String> {
         let began = Instant::now();
+        for name in std::mem::take(&mut work.recently_named) {
+            sweeper.unneeded.remove(&name);
+        }
         let (listed, mut all) = if self.place.is_here() {
             (Ok(()), self.list(String::new()).await?)
         } else {

@@ -390,3 +390,40 @@ async fn every_node_deletes_the_tables_that_it_had_before_the_store() {
     }
     Node::stop_all(&nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_wait_again_if_a_version_has_named_them_between_two_sweeps() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (mut publisher, now_ms) = (Publisher::on(&node), node.now_ms());
+    let current =
+        store.path().join(node.router.cluster_id()).join("_tables/default/events/current");
+    node.send(0..2).await;
+    publisher.update(now_ms).await;
+    for (sent, fails) in [(2, true), (4, false)] {
+        // A sweep sees the copies before a version names them, as it may those of other nodes.
+        node.send(sent..sent + 1).await;
+        let (Publisher { tables, work, name }, mut sweeper) = (&mut publisher, Sweeper::default());
+        tables.part(work, name, ShardId(0)).await.expect("copies");
+        tables.remove_unneeded(&mut sweeper, work, 0).await.expect("sweeps");
+        if fails {
+            std::fs::remove_file(&current).expect("removes");
+            std::fs::create_dir(&current).expect("creates");
+        }
+        assert_eq!(publisher.update(now_ms).await.failure.is_some(), fails);
+        if fails {
+            std::fs::remove_dir(&current).expect("removes");
+        }
+        let named = publisher.copies();
+
+        node.send(sent + 1..sent + 2).await;
+        publisher.work.copies.clear();
+        assert_eq!(publisher.update(now_ms).await.failure, None);
+        for (at_ms, are_kept) in [(DAY_MS, true), (2 * DAY_MS, false)] {
+            let Publisher { tables, work, .. } = &mut publisher;
+            tables.remove_unneeded(&mut sweeper, work, at_ms).await.expect("sweeps");
+            assert_eq!(publisher.stored_copies().await.is_superset(&named), are_kept, "{fails}");
+        }
+    }
+    node.router.shutdown().await;
+}

@@ -1,5 +1,7 @@
 //! Writes the next version of a table's metadata, from the parts of all shards.
 
+use std::collections::BTreeSet;
+
 use futures::future::try_join_all;
 use tallymesh_lake::iceberg::{Publication, ShardPart, Table};
 
@@ -48,18 +50,25 @@ impl Tables {
             return Ok(again);
         };
         let published = self.write(name, next, stamps, now_ms).await;
+        let all = self.place.location("");
+        let of_data = parts
+            .iter()
+            .flat_map(|part| &part.files)
+            .filter_map(|file| file.path.strip_prefix(&all));
+        let of_data = of_data.map(|file| file.trim_start_matches('/').to_owned());
         match &published {
             Ok((_, needs)) => {
-                let all = self.place.location("");
-                let of_data = parts
-                    .iter()
-                    .flat_map(|part| &part.files)
-                    .filter_map(|file| file.path.strip_prefix(&all));
-                let of_data = of_data.map(|file| file.trim_start_matches('/').to_owned());
-                work.needed.insert(name.clone(), of_data.chain(needs.iter().cloned()).collect());
+                let needed: BTreeSet<String> = of_data.chain(needs.iter().cloned()).collect();
+                let before = work.needed.remove(name).unwrap_or_default();
+                work.recently_named.extend(before.difference(&needed).cloned());
+                work.needed.insert(name.clone(), needed);
             }
-            // After an incomplete write, the table has to be rebuilt from scratch.
-            Err(_) => drop(work.tables.remove(name)),
+            Err(_) => {
+                // The version hint may lead clients to this version all the same.
+                work.recently_named.extend(of_data);
+                // After an incomplete write, the table has to be rebuilt from scratch.
+                work.tables.remove(name);
+            }
         }
         published.map(|(published, _)| published)
     }
