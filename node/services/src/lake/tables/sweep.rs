@@ -39,6 +39,10 @@ pub struct Sweeper {
     publishes: bool,
     /// Number of failed sweeps in a row.
     failures: u32,
+    /// Why the last of them failed.
+    failure: Option<String>,
+    /// Unneeded files whose deletion has failed.
+    undeleted: BTreeSet<String>,
     /// Unneeded files, each with the time at which it became unneeded.
     unneeded: BTreeMap<String, i64>,
     /// Folders in the store that may have files, each with the number of listings that have failed
@@ -53,8 +57,14 @@ impl Sweeper {
     /// Records the outcome of a sweep. Old files may have people who were forgotten, so operators
     /// have to know if they stay.
     fn warning_after(&mut self, swept: Result<(), String>) -> Option<String> {
-        self.failures = if swept.is_ok() { 0 } else { self.failures + 1 };
-        let why = swept.err().filter(|_| self.failures >= WARN_FROM_FAILURES)?;
+        self.undeleted.retain(|name| self.unneeded.contains_key(name));
+        match swept {
+            Err(why) => (self.failures, self.failure) = (self.failures + 1, Some(why)),
+            Ok(()) if self.undeleted.is_empty() => (self.failures, self.failure) = (0, None),
+            // This sweep did not get as far as the files that failed.
+            Ok(()) => {}
+        }
+        let why = self.failure.as_ref().filter(|_| self.failures >= WARN_FROM_FAILURES)?;
         Some(format!("old files of open tables are not being deleted: {why}"))
     }
 
@@ -132,6 +142,7 @@ impl Sweeper {
             for (deleted, name) in join_all(some.iter().map(&delete)).await.into_iter().zip(some) {
                 if let Err(why) = deleted {
                     errors.push(why);
+                    self.undeleted.insert(name.clone());
                     self.unneeded.insert(name.clone(), now_ms - UNNEEDED_MS + 1);
                 } else {
                     self.unneeded.remove(name);
@@ -343,6 +354,18 @@ mod tests {
         let every_other = |name: &str| name == "t10/events/recent" && fails.replace(!fails.get());
         sweep_for_a_day(&mut store, every_other).await;
         assert!(store.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stuck_file_is_a_warning_until_it_is_deleted() {
+        let (mut sweeper, names) = (Sweeper::default(), ["stuck".to_owned()]);
+        for failures in 1..=WARN_FROM_FAILURES {
+            let swept = sweeper.delete(&names, 0, |_| ready(Err("held".to_owned()))).await;
+            sweeper.warning_after(swept.map(drop));
+            assert_eq!(sweeper.warning_after(Ok(())).is_some(), failures == WARN_FROM_FAILURES);
+        }
+        assert_eq!(sweeper.delete(&names, 0, |_| ready(Ok(()))).await, Ok(true));
+        assert_eq!(sweeper.warning_after(Ok(())), None);
     }
 
     #[test]
