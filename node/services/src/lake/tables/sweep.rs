@@ -29,6 +29,8 @@ const FAILED_REQUESTS_MAX: usize = 16;
 const FAILING_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of tables that one sweep begins to search for files although they are not open.
 const SEARCHED_TABLES_MAX: usize = 32;
+/// Maximum number of a table's files that one sweep asks for because no listing has them.
+const PROBED_FILES_MAX: usize = 8;
 /// This many failed sweeps in a row are a warning in `/health`.
 pub(super) const WARN_FROM_FAILURES: u32 = 3;
 
@@ -37,6 +39,8 @@ pub struct Sweeper {
     pub(super) next_ms: i64,
     /// Whether this node published the tables at the last look.
     publishes: bool,
+    /// Number of searches for lost files so far.
+    turn: usize,
     /// Number of failed sweeps in a row.
     failures: u32,
     /// Why the last of them failed.
@@ -178,6 +182,12 @@ fn table_of(name: &str) -> Option<TableName> {
     TableName::from_folder(name.strip_prefix(FOLDER)?.trim_matches('/').rsplit_once('/')?.0)
 }
 
+/// The files to ask for in this turn. If a folder cannot be listed, all of its files are `unlisted`.
+fn to_probe<T>(unlisted: &[T], turn: usize) -> &[T] {
+    let turns = unlisted.len().div_ceil(PROBED_FILES_MAX).max(1);
+    unlisted.chunks(PROBED_FILES_MAX).nth(turn % turns).unwrap_or_default()
+}
+
 impl Tables {
     pub(super) async fn sweep(&self, sweeper: &mut Sweeper, work: &mut PublisherState) {
         // A jump of the wall clock must not delete files that clients are reading.
@@ -224,7 +234,8 @@ impl Tables {
             let listed = sweeper.list(&mut all, |folder| self.list(folder)).await;
             (listed, all)
         };
-        let rebuilt = self.rebuild_damaged(work, &all).await;
+        let rebuilt = self.rebuild_damaged(work, &all, sweeper.turn).await;
+        sweeper.turn += 1;
         let needed: BTreeSet<&str> = work.needed.values().flatten().map(String::as_str).collect();
         let (mut kept, mut failing) = (vec![BUSY.to_owned()], Vec::new());
         for (name, known) in self.known.lock().iter() {
@@ -260,6 +271,7 @@ impl Tables {
         &self,
         work: &mut PublisherState,
         listed: &BTreeSet<String>,
+        turn: usize,
     ) -> Result<(), String> {
         let names: Vec<_> = work.tables.keys().cloned().collect();
         let (until, mut outcome) = (Instant::now() + FAILING_TIME_MAX, Ok(()));
@@ -268,7 +280,8 @@ impl Tables {
             for (_, copies) in work.copies.iter().filter(|((of, _), _)| *of == name) {
                 files.extend(copies.files().map(|file| file.name.as_str()));
             }
-            match self.place.first_missing(&files, listed).await {
+            files.retain(|file| !listed.contains(*file));
+            match self.place.first_missing(to_probe(&files, turn), listed).await {
                 Ok(None) => {}
                 Ok(Some(file)) => {
                     tracing::warn!(
@@ -366,6 +379,28 @@ mod tests {
         }
         assert_eq!(sweeper.delete(&names, 0, |_| ready(Ok(()))).await, Ok(true));
         assert_eq!(sweeper.warning_after(Ok(())), None);
+    }
+
+    #[test]
+    fn unlisted_files_are_asked_for_in_turns() {
+        let files = [0; PROBED_FILES_MAX + 1];
+        let probed = [0, 1, 2].map(|turn| to_probe(&files, turn).len());
+        assert_eq!(probed, [PROBED_FILES_MAX, 1, PROBED_FILES_MAX]);
+        assert!(to_probe(&files[..0], 1).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_listings_are_only_given_up_if_they_fail() {
+        for (answer, requests) in [(Ok(BTreeSet::new()), 3), (Err("timeout".to_owned()), 1)] {
+            let watched = ["a", "b", "c"].map(|folder| (folder.to_owned(), 0)).into();
+            let (mut sweeper, began) = (Sweeper { watched, ..Sweeper::default() }, Instant::now());
+            let slowly = |_| async {
+                tokio::time::sleep(Duration::from_secs(60)).await;
+                answer.clone()
+            };
+            assert_eq!(sweeper.list(&mut BTreeSet::new(), slowly).await.is_ok(), answer.is_ok());
+            assert_eq!(began.elapsed().as_secs() / 60, requests);
+        }
     }
 
     #[test]
