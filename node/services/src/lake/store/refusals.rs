@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use parking_lot::Mutex;
+use tallymesh_lake::listing::table_of;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 
@@ -44,18 +45,13 @@ struct State {
 
 impl State {
     /// All failures, each with the table of its file.
-    fn all(&self) -> impl Iterator<Item = (&str, &Failure)> + Clone {
+    fn all(&self) -> impl Iterator<Item = (Option<&str>, &Failure)> + Clone {
         self.failures.values().flatten().map(|(name, failure)| (table_of(name), failure))
     }
 }
 
 #[derive(Default)]
 pub struct Refusals(Mutex<State>);
-
-/// The folder of a file's tenant and table.
-fn table_of(name: &str) -> &str {
-    name.rsplit_once("/data/").map_or("", |(table, _)| table)
-}
 
 impl Refusals {
     /// Returns the position of the next among the `waiting` files of a shard. That is the first,
@@ -80,7 +76,7 @@ impl Refusals {
             .filter(|&at| !pause(at).is_some_and(|pause| pause.lasts(now_ms)))
             .min_by_key(|&at| {
                 let failed_ms = pause(at).map(|pause| pause.from_ms);
-                let table_failed_ms = failed_tables.get(table_of(&waiting[at].name));
+                let table_failed_ms = failed_tables.get(&table_of(&waiting[at].name));
                 (is_calm && failed_ms.is_none(), table_failed_ms, failed_ms, waiting[at].bytes)
             })
     }

@@ -125,7 +125,7 @@ impl Sweeper {
 
     /// Whether a file in [`FOLDER`] has to stay, to lead the next publisher to its table's metadata.
     fn points_to_files(&self, name: &str) -> bool {
-        table_of(name)
+        subject_of(name)
             .is_some_and(|table| self.watched.contains_key(&format!("{}/metadata", table.folder())))
     }
 
@@ -178,7 +178,7 @@ impl Sweeper {
 }
 
 /// The table that a file in [`FOLDER`] is about.
-fn table_of(name: &str) -> Option<TableName> {
+fn subject_of(name: &str) -> Option<TableName> {
     TableName::from_folder(name.strip_prefix(FOLDER)?.trim_matches('/').rsplit_once('/')?.0)
 }
 
@@ -228,7 +228,7 @@ impl Tables {
         } else {
             // History files are left out, because another task deletes them.
             let mut all = self.list(FOLDER.to_owned()).await?;
-            let mut open: Vec<_> = all.iter().filter_map(|name| table_of(name)).collect();
+            let mut open: Vec<_> = all.iter().filter_map(|name| subject_of(name)).collect();
             open.extend(self.known.lock().keys().cloned());
             sweeper.watch(&open, all_tables(&self.router));
             let listed = sweeper.list(&mut all, |folder| self.list(folder)).await;
@@ -327,7 +327,7 @@ mod tests {
         };
         for now_ms in (0..144).map(|round| round * SWEEP_EVERY_MS) {
             let mut all = files_in(FOLDER);
-            let open: Vec<_> = all.iter().filter_map(|name| table_of(name)).collect();
+            let open: Vec<_> = all.iter().filter_map(|name| subject_of(name)).collect();
             let table = |number| TableName::from_folder(&format!("t{number}/events")).unwrap();
             sweeper.watch(&open, (10..=50).map(table));
             let list = |folder: String| ready(request(&folder).map(|()| files_in(&folder)));
