@@ -479,7 +479,8 @@ impl Backups {
                 }
             },
         };
-        let warnings = vault.archive_warning(&manifest).await.into_iter().chain(warning);
+        let archived = vault.archive_warning(&manifest, &writer.into_pieces()).await;
+        let warnings = archived.into_iter().chain(warning);
         let warning = warnings.reduce(|one, other| format!("{one}; {other}"));
         Ok((
             Made {

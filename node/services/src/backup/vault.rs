@@ -111,13 +111,8 @@ impl<'a> Vault<'a> {
         self.place.write(&self.name_of(&manifest.id), bytes).await
     }
 
-    /// Names of all stored pieces.
-    pub async fn pieces(&self) -> Result<HashSet<String>, String> {
-        Ok(self.dated_pieces().await?.into_keys().collect())
-    }
-
     /// All stored pieces, with the times at which they were written, UTC milliseconds.
-    async fn dated_pieces(&self) -> Result<HashMap<String, i64>, String> {
+    pub async fn pieces(&self) -> Result<HashMap<String, i64>, String> {
         let mut all = HashMap::new();
         for folder in FOLDERS.chars() {
             let found = self.place.find(&format!("{OBJECTS}/{}/{folder}", self.cluster)).await?;
@@ -129,13 +124,16 @@ impl<'a> Vault<'a> {
     }
 
     /// A warning if a backup reuses archived pieces. Only the one that a lifecycle rule would
-    /// archive first is tried.
-    pub async fn archive_warning(&self, manifest: &Manifest) -> Option<String> {
+    /// archive first is tried, going by the times in `written_ms`.
+    pub async fn archive_warning(
+        &self,
+        manifest: &Manifest,
+        written_ms: &HashMap<String, i64>,
+    ) -> Option<String> {
         if !self.place.is_bucket() {
             return None;
         }
-        let written_ms = self.dated_pieces().await.ok()?;
-        let name = self.object(&first_to_archive(manifest.pieces(), &written_ms)?.0);
+        let name = self.object(&first_to_archive(manifest.pieces(), written_ms)?.0);
         self.place.is_archived(&name).await.then(|| {
             format!(
                 "backup {} reuses archived objects, such as {name}, and cannot be restored until \
@@ -251,7 +249,11 @@ impl<'a> Vault<'a> {
             }
         }
         let there = self.pieces().await?;
-        let names = there.difference(&needed).map(|digest| self.object(digest)).collect();
+        let names = there
+            .keys()
+            .filter(|digest| !needed.contains(*digest))
+            .map(|digest| self.object(digest))
+            .collect();
         let (_, of_pieces) = delete_each(names, &delete).await;
         let folders: Vec<String> =
             FOLDERS.chars().map(|digit| format!("{OBJECTS}/{}/{digit}", self.cluster)).collect();
@@ -341,7 +343,8 @@ mod tests {
         assert_eq!(vault.prune_with(1, "22", &[], delete).await, Err("held".to_owned()));
         let left: Vec<_> = (10..20).chain([22]).map(|number| number.to_string()).collect();
         assert_eq!(vault.backups().await.unwrap(), left);
-        assert_eq!(vault.pieces().await.unwrap(), HashSet::from_iter(left));
+        let pieces: HashSet<_> = vault.pieces().await.unwrap().into_keys().collect();
+        assert_eq!(pieces, HashSet::from_iter(left));
     }
 
     #[test]

@@ -80,8 +80,9 @@ pub struct BackupWriter<'a> {
     /// Files that came from the history store, by their name there: those of the previous backup,
     /// and those that this one has copied, so that another attempt need not read them again.
     stored: Mutex<HashMap<String, SavedFile>>,
-    /// Digests of all pieces that exist.
-    there: Mutex<HashSet<String>>,
+    /// Digests of all pieces that exist, with the times at which they were written, UTC
+    /// milliseconds. Those of this backup have `i64::MAX`.
+    there: Mutex<HashMap<String, i64>>,
     /// History files that the previous backup lacks. Somebody has accepted their loss, so it does
     /// not stop later backups, such as scheduled ones.
     lacked: HashSet<String>,
@@ -164,9 +165,14 @@ impl<'a> BackupWriter<'a> {
         Self { allows_missing, ..self }
     }
 
+    /// All pieces that exist, with times that order them by age.
+    pub(super) fn into_pieces(self) -> HashMap<String, i64> {
+        self.there.into_inner()
+    }
+
     fn is_there(&self, pieces: &[Piece]) -> bool {
         let there = self.there.lock();
-        pieces.iter().all(|piece| there.contains(&piece.0))
+        pieces.iter().all(|piece| there.contains_key(&piece.0))
     }
 
     fn known(&self, shard: ShardId, file: &FileRef) -> Option<Vec<Piece>> {
@@ -352,7 +358,7 @@ impl<'a> BackupWriter<'a> {
         let (piece, bytes) = digested.map_err(|e| CopyError::Shard(e.to_string()))?;
         if !self.is_there(std::slice::from_ref(&piece)) {
             self.vault.put(&piece, bytes).await.map_err(CopyError::Place)?;
-            self.there.lock().insert(piece.0.clone());
+            self.there.lock().insert(piece.0.clone(), i64::MAX);
             self.progress.new.fetch_add(piece.1, Ordering::Relaxed);
         }
         self.progress.done.fetch_add(piece.1, Ordering::Relaxed);

@@ -270,3 +270,17 @@ async fn a_restore_picks_the_newest_backup_although_the_listing_is_cut_short() {
     // The bucket hands out no manifest, so the error tells which one was picked.
     assert!(String::from_utf8_lossy(&output.stderr).contains("the backup 2027"), "{output:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_warns_if_its_pieces_are_archived() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(roomy).await;
+    node.stop().await;
+    let (url, _uploads) = bucket(dir.path().to_owned(), Fault::None).await;
+    let running = serve(&node, &text(&node.dir().join("lake")), &[]);
+    for is_archived in [false, true] {
+        let (code, told) = run_command(&["backup", &url], &running.url).await;
+        assert_eq!((code, told.contains("reuses archived objects")), (0, is_archived), "{told}");
+        std::fs::write(dir.path().join(ARCHIVED), "").expect("writes");
+    }
+}

@@ -23,7 +23,7 @@ const DECEMBER: &str = "month=2025-12";
 const JANUARY: &str = "month=2026-01";
 /// While its directory has this file, a [`bucket`] does not exist.
 pub(super) const DELETED: &str = "deleted";
-/// While it has this one, the file for December is archived.
+/// While it has this one, the file for December and the pieces of backups are archived.
 pub(super) const ARCHIVED: &str = "archived";
 
 #[derive(Clone, Copy, PartialEq)]
@@ -64,7 +64,7 @@ pub(super) async fn bucket(dir: PathBuf, fault: Fault) -> (String, mpsc::Receive
             std::fs::write(&path, body).expect("writes");
             (headers, "").into_response()
         } else if method == Method::GET
-            && month == Some(DECEMBER)
+            && (month == Some(DECEMBER) || key.starts_with("objects/"))
             && (fault == Fault::DecemberIsArchived || dir.join(ARCHIVED).exists())
         {
             refusal(StatusCode::FORBIDDEN, "InvalidObjectState")
