@@ -472,10 +472,10 @@ impl Backups {
                 (0, Some(warning))
             }
             (Some(keep), None) => match vault.prune(keep as usize, &manifest.id, &losses).await {
-                Ok(removed) => (removed, None),
-                Err(why) => {
+                (removed, Ok(())) => (removed, None),
+                (removed, Err(why)) => {
                     tracing::warn!(error = why, "cannot delete old backups");
-                    (0, Some(format!("old backups could not be deleted: {why}")))
+                    (removed, Some(format!("old backups could not be deleted: {why}")))
                 }
             },
         };

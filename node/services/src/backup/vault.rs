@@ -8,9 +8,11 @@
 //! With a key, both are encrypted ([`super::seal`]).
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tallymesh_lake::digest;
+use tokio::time::Instant;
 
 use super::manifest::{Manifest, Piece};
 use super::place::Place;
@@ -21,8 +23,10 @@ const OBJECTS: &str = "objects";
 const ENDING: &str = ".json";
 /// Pieces are stored in folders by the first digit of their name, which keeps listings short.
 const FOLDERS: &str = "0123456789abcdef";
-/// After this many failed deletions in a row, the fault is taken to be the store's.
+/// The fault is taken to be the store's once this many deletions in a row have failed, and have
+/// taken [`FAILING_TIME_MAX`]. Held objects are refused quickly, so many of them can be passed.
 const FAILED_DELETIONS_MAX: usize = 8;
+const FAILING_TIME_MAX: Duration = Duration::from_secs(5);
 /// By default, the lifecycle rules of S3 do not move smaller objects.
 const ARCHIVED_BYTES_MIN: u64 = 128 << 10;
 
@@ -198,9 +202,15 @@ impl<'a> Vault<'a> {
     }
 
     /// Deletes all but the newest backups, with the pieces that only they need. Returns the number
-    /// of deleted backups. `last` is the one that was just made. The last backup before each of the
-    /// `losses` stays too. These are given by their ids, which are the epochs that they began.
-    pub async fn prune(&self, newest: usize, last: &str, losses: &[u32]) -> Result<usize, String> {
+    /// of deleted backups, even if not all went well. `last` is the one that was just made. The
+    /// last backup before each of the `losses` stays too. These are given by their ids, which are
+    /// the epochs that they began.
+    pub async fn prune(
+        &self,
+        newest: usize,
+        last: &str,
+        losses: &[u32],
+    ) -> (usize, Result<(), String>) {
         let delete = |name: String| async move { self.place.delete(&name).await };
         self.prune_with(newest, last, losses, delete).await
     }
@@ -213,7 +223,34 @@ impl<'a> Vault<'a> {
         last: &str,
         losses: &[u32],
         delete: impl Fn(String) -> F,
-    ) -> Result<usize, String> {
+    ) -> (usize, Result<(), String>) {
+        let (mut old, needed) = match self.surplus(newest, last, losses).await {
+            Ok(found) => found,
+            Err(why) => return (0, Err(why)),
+        };
+        let mut names: Vec<String> = old.iter().map(|id| self.name_of(id)).collect();
+        let (mut deleted, _) = delete_each(names.clone(), &delete).await;
+        // A lock for some time keeps the newest backups, and holds come to keep the oldest.
+        names.retain(|name| !deleted.contains(name));
+        names.reverse();
+        let (newer, of_manifests) = delete_each(names, &delete).await;
+        deleted.extend(newer);
+        if deleted.is_empty() && of_manifests.is_err() {
+            // Where nothing may be deleted, there are ever more manifests to read.
+            return (0, of_manifests);
+        }
+        old.retain(|id| !deleted.contains(&self.name_of(id)));
+        let of_pieces = self.delete_unused(needed, &old, &delete).await;
+        (deleted.len(), of_pieces.and(of_manifests))
+    }
+
+    /// The backups that [`Self::prune`] is to delete, and the pieces that the others need.
+    async fn surplus(
+        &self,
+        newest: usize,
+        last: &str,
+        losses: &[u32],
+    ) -> Result<(Vec<String>, HashSet<String>), String> {
         let mut all = ending_with(self.backups().await?, last)?;
         let mut spared = Vec::new();
         for loss in losses {
@@ -232,21 +269,21 @@ impl<'a> Vault<'a> {
         for id in &all {
             needed.extend(self.read(id).await?.pieces().map(|piece| piece.0.clone()));
         }
-        let mut names: Vec<String> = old.iter().map(|id| self.name_of(id)).collect();
-        let (mut deleted, _) = delete_each(names.clone(), &delete).await;
-        // A lock for some time keeps the newest backups, and holds come to keep the oldest.
-        names.retain(|name| !deleted.contains(name));
-        names.reverse();
-        let (newer, of_manifests) = delete_each(names, &delete).await;
-        deleted.extend(newer);
-        if deleted.is_empty() {
-            // Where nothing may be deleted, there are ever more manifests to read.
-            of_manifests.clone()?;
-        }
-        for id in &old {
-            if !deleted.contains(&self.name_of(id)) {
-                needed.extend(self.read(id).await?.pieces().map(|piece| piece.0.clone()));
-            }
+        Ok((old, needed))
+    }
+
+    /// Deletes the pieces that are neither `needed` nor part of the `held` backups.
+    async fn delete_unused<F: Future<Output = Result<(), String>>>(
+        &self,
+        mut needed: HashSet<String>,
+        held: &[String],
+        delete: impl Fn(String) -> F,
+    ) -> Result<(), String> {
+        for id in held {
+            let manifest = self.read(id).await.map_err(|why| {
+                format!("all pieces stay while {id} can be neither deleted nor read: {why}")
+            })?;
+            needed.extend(manifest.pieces().map(|piece| piece.0.clone()));
         }
         let there = self.pieces().await?;
         let names = there
@@ -260,7 +297,7 @@ impl<'a> Vault<'a> {
         if let Err(error) = self.place.delete_staged(folders).await {
             tracing::warn!(error, "cannot delete the unfinished files of interrupted backups");
         }
-        of_manifests.and(of_pieces).map(|()| old.len())
+        of_pieces
     }
 }
 
@@ -279,15 +316,16 @@ async fn delete_each<F: Future<Output = Result<(), String>>>(
     delete: impl Fn(String) -> F,
 ) -> (HashSet<String>, Result<(), String>) {
     let (mut deleted, mut outcome, mut failures) = (HashSet::new(), Ok(()), 0);
+    let mut succeeded_at = Instant::now();
     for name in names {
-        if failures == FAILED_DELETIONS_MAX {
+        if failures >= FAILED_DELETIONS_MAX && succeeded_at.elapsed() >= FAILING_TIME_MAX {
             break;
         }
         if let Err(why) = delete(name.clone()).await {
             (outcome, failures) = (outcome.and(Err(why)), failures + 1);
         } else {
             deleted.insert(name);
-            failures = 0;
+            (failures, succeeded_at) = (0, Instant::now());
         }
     }
     (deleted, outcome)
@@ -340,11 +378,31 @@ mod tests {
                 place.delete(&name).await
             }
         };
-        assert_eq!(vault.prune_with(1, "22", &[], delete).await, Err("held".to_owned()));
+        assert_eq!(vault.prune_with(1, "22", &[], delete).await, (4, Err("held".to_owned())));
         let left: Vec<_> = (10..20).chain([22]).map(|number| number.to_string()).collect();
         assert_eq!(vault.backups().await.unwrap(), left);
         let pieces: HashSet<_> = vault.pieces().await.unwrap().into_keys().collect();
         assert_eq!(pieces, HashSet::from_iter(left));
+
+        // A held backup that cannot be read may need any piece.
+        for id in ["10", "21"] {
+            place.write(&vault.name_of(id), Bytes::new()).await.unwrap();
+        }
+        let (removed, outcome) = vault.prune_with(1, "22", &[], delete).await;
+        assert!(outcome.unwrap_err().contains("all pieces stay while 10"));
+        assert_eq!((removed, vault.pieces().await.unwrap().len()), (1, pieces.len()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deletions_get_past_many_quick_refusals_but_few_slow_failures() {
+        for (takes_ms, deleted) in [(20, 1), (1_000, 0)] {
+            let names = (0..100).map(|number| number.to_string()).collect();
+            let delete = |name: String| async move {
+                tokio::time::sleep(Duration::from_millis(takes_ms)).await;
+                if name == "50" { Ok(()) } else { Err(name) }
+            };
+            assert_eq!(delete_each(names, delete).await.0.len(), deleted);
+        }
     }
 
     #[test]

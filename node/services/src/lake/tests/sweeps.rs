@@ -58,7 +58,7 @@ async fn pruning_deletes_the_abandoned_writes_of_its_own_cluster() {
     }
     plant_old(&dir.path().join("backups/a/last.json"));
     let place = Place::open(&dir.path().display().to_string()).expect("opens");
-    assert_eq!(Vault::new(&place, "a").prune(0, "last", &[]).await, Ok(1));
+    assert_eq!(Vault::new(&place, "a").prune(0, "last", &[]).await, (1, Ok(())));
     assert_eq!(staged.map(|path| path.exists()), [false, true]);
 }
 
