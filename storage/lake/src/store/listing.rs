@@ -56,9 +56,35 @@ impl Lake {
                     return Err(error);
                 }
                 found.unlisted.insert(table.clone(), error.to_string());
+                self.list_months(&mut found.names, &folder, is_wanted, names_max).await;
             }
         }
         Ok(found)
+    }
+
+    /// Adds what can be found in the subfolders of a table whose listing has failed, so that an odd
+    /// name hides only the files of its own month. The table is reported as unlisted anyway.
+    async fn list_months(
+        &self,
+        found: &mut BTreeMap<ShardId, Vec<String>>,
+        folder: &Path,
+        is_wanted: &(dyn Fn(ShardId, &str, u64) -> bool + Sync),
+        names_max: usize,
+    ) {
+        let Ok(inside) = self.call(self.store.list_with_delimiter(Some(folder))).await else {
+            return;
+        };
+        let known: BTreeSet<String> = found.values().flatten().cloned().collect();
+        let is_new = |shard: ShardId, name: &str, bytes: u64| {
+            !known.contains(name) && is_wanted(shard, name, bytes)
+        };
+        for month in inside.common_prefixes {
+            if let Err(error) = self.list_into(found, &month, &is_new, names_max).await
+                && !self.is_about_entry(&error).await
+            {
+                return;
+            }
+        }
     }
 
     /// Whether a listing has failed at an odd name or an unreadable directory, in a working store.
@@ -165,6 +191,22 @@ mod tests {
         std::fs::remove_dir_all(&folder).expect("removes");
         symlink("cluster", folder).expect("links");
         lake.list_tables(&tables, &|_, _, _| true, 9).await.expect_err("the store is away");
+    }
+
+    #[tokio::test]
+    async fn an_odd_name_does_not_hide_the_files_of_other_months() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (url, disk) = (dir.path().display().to_string(), Arc::new(RealDisk));
+        let lake = Lake::open(&url, [], "cluster", disk, PathBuf::new(), 0).expect("opens");
+        // Directories are listed in any order, so there are many of both kinds.
+        for (month, name) in ["0-1.parquet", "Icon\r"].repeat(6).into_iter().enumerate() {
+            let folder = dir.path().join(format!("cluster/a/events/data/month={month}"));
+            std::fs::create_dir_all(&folder).expect("creates");
+            std::fs::write(folder.join(name), "").expect("writes");
+        }
+        let tables = BTreeSet::from(["a/events".to_owned()]);
+        let found = lake.list_tables(&tables, &|_, _, _| true, 99).await.expect("lists");
+        assert_eq!((found.names[&ShardId(0)].len(), found.unlisted.len()), (6, 1));
     }
 
     #[tokio::test]
