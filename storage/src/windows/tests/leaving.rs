@@ -243,3 +243,13 @@ fn days_leave_for_their_keys_although_late_events_keep_coming() {
     assert_eq!(left_after(2, 10), Some(11), "it leaves with the next day");
     assert_eq!(left_after(0, 1_024), Some(1_024));
 }
+
+#[test]
+fn late_days_are_left_alone_for_a_minute_after_a_write() {
+    let (mut store, last_write_ms) = (WindowStore::new(settings()), T0 + 1_000 * DAY_MS);
+    store.levels[Grain::Day as usize].insert(T0, Partition { blocks: Vec::new(), last_write_ms });
+    for (quiet_ms, partitions) in [(59_999, 0), (60_000, 1)] {
+        store.log_time_ms = last_write_ms + quiet_ms;
+        assert_eq!(store.late_days(last_write_ms).count(), partitions);
+    }
+}
