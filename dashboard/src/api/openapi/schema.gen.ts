@@ -5270,7 +5270,7 @@ export interface components {
             /** @description The aggregates to compute. `count`: the sum of the event weights, which equals the number of events unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the `value` field, or from another field, as in `sum(properties.amount)`, which is still named `sum` in the result. These are null if no event has a value. `sum`, `avg` and percentiles are weighted. Percentiles interpolate linearly between the closest ranks, each accurate to within 1%. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including anonymous ones; a person who gets a `user_id` later still counts once. `people` cannot be combined with other aggregates. `unique(properties.account)`: the number of distinct values. */
             agg?: string[] | string;
             /**
-             * @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, the receipt has `complete: false`.
+             * @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, or may have been deleted, or counted by another definition of the metric, the receipt has `complete: false`.
              * @example 2026-01-02T09:00:00Z
              */
             as_of?: string;
@@ -22975,7 +22975,7 @@ export interface operations {
             query?: {
                 /** @description The aggregates to compute. `count`: the sum of the event weights, which equals the number of events unless they have a `weight`. `events`: the number of stored events. `sum`, `avg`, `min`, `max`, `last` and percentiles such as `p95` or `p99.9`: computed from the `value` field, or from another field, as in `sum(properties.amount)`, which is still named `sum` in the result. These are null if no event has a value. `sum`, `avg` and percentiles are weighted. Percentiles interpolate linearly between the closest ranks, each accurate to within 1%. `users` and `sessions`: the number of distinct ids. `people`: the number of distinct people, including anonymous ones; a person who gets a `user_id` later still counts once. `people` cannot be combined with other aggregates. `unique(properties.account)`: the number of distinct values. */
                 agg?: string[];
-                /** @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, the receipt has `complete: false`. */
+                /** @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, or may have been deleted, or counted by another definition of the metric, the receipt has `complete: false`. */
                 as_of?: string;
                 /** @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";
@@ -23406,7 +23406,7 @@ export interface operations {
                 agg?: string[];
                 /** @description Name of the metric. By default it is derived from the query. */
                 as?: string;
-                /** @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, the receipt has `complete: false`. */
+                /** @description Returns the result as of an earlier time, excluding events that arrived later. Uses the same format as `from`, and a `range` ends at this time. This reads raw events, so it works only within their retention period (`retention.raw`). If some have expired, or may have been deleted, or counted by another definition of the metric, the receipt has `complete: false`. */
                 as_of?: string;
                 /** @description Whether the result may be served from the cache. `cache_age_ms` in the receipt gives its age. */
                 cache?: "off" | "on";

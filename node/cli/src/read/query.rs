@@ -400,7 +400,8 @@ fn footer(receipt: &Receipt) -> String {
         }
         (false, true) => {
             "INCOMPLETE: the range begins before the retention, or events exceed a limit or lack \
-             profiles, or their sampling is unknown"
+             profiles, or their sampling is unknown, or --as-of cannot undo a deletion or a \
+             redefinition"
                 .to_owned()
         }
         (false, false) => {

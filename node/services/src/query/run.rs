@@ -1,5 +1,7 @@
 //! Runs a prepared query: asks all shards, merges their answers and lays out the rows.
 
+mod as_of;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -108,6 +110,7 @@ impl Run {
         answer.receipt.complete &= uncounted.is_empty()
             && !ranges_of(prepared).any(|(_, range)| self.lacks_profiles(range));
         answer.receipt.uncounted = uncounted;
+        self.backdate(prepared, &mut answer.receipt);
         Ok(answer)
     }
 

@@ -2,6 +2,7 @@
 //! caller.
 
 mod agreement;
+mod as_of;
 
 use reqwest::Method;
 use serde_json::{Value, json};

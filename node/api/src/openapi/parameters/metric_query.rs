@@ -206,6 +206,7 @@ pub fn described(name: &str) -> (&'static str, Value) {
             "Returns the result as of an earlier time, excluding events that arrived later. Uses \
              the same format as `from`, and a `range` ends at this time. This reads raw events, so \
              it works only within their retention period (`retention.raw`). If some have expired, \
+             or may have been deleted, or counted by another definition of the metric, \
              the receipt has `complete: false`.",
             json!({"type": "string", "examples": ["2026-01-02T09:00:00Z"]}),
         ),

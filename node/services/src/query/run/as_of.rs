@@ -1,0 +1,89 @@
+//! The receipt of an answer with `as_of`. Such an answer is counted from the raw events and by the
+//! definitions of today, so it is only what was answered then if neither has changed.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use tallymesh_protocol::definition::{FieldRef, MetricDefinition};
+use tallymesh_protocol::query::ad_hoc::AdHocQuery;
+use tallymesh_protocol::query::answer::Receipt;
+use tallymesh_protocol::query::prepared::PreparedQuery;
+use tallymesh_protocol::query::request::{MetricQuery, MetricSelector};
+use tallymesh_protocol::time::{Grain, rfc3339};
+
+use super::{Run, ranges_of};
+use crate::replay::days::ahead_ms;
+use crate::replay::earlier::{counts_others, may_count_more};
+use crate::replay::order::{self, Order};
+
+impl Run {
+    /// Limits a receipt to what can be promised about the time `as_of`, if the query has one.
+    pub(super) fn backdate(&self, prepared: &Arc<PreparedQuery>, receipt: &mut Receipt) {
+        let Some(as_of_ms) = prepared.query.as_of_ms else { return };
+        let agreed = self.service.agreed();
+        let final_ms = as_of_ms.saturating_sub_unsigned(agreed.settings().lateness_ms).max(0);
+        // Watermarks are whole minutes, so they can be compared as text.
+        let then = rfc3339(Grain::Minute.floor(final_ms));
+        receipt.watermark = receipt.watermark.take().min(Some(then));
+        let orders = order::all(agreed.state(), &self.caller.tenant);
+        for (part, range) in ranges_of(prepared) {
+            let MetricSelector::Events(read) = &range.shard_query.metric else { continue };
+            let times = range.reads().from_ms..range.reads().to_ms;
+            receipt.complete &= !self.was_redefined(&part.query, &times, as_of_ms)
+                && !orders.iter().any(|order| self.has_deleted(order, read, &times, as_of_ms));
+        }
+    }
+
+    /// Whether an order may have deleted events of these times that still counted at `as_of_ms`.
+    fn has_deleted(
+        &self,
+        order: &Order,
+        read: &AdHocQuery,
+        times: &Range<i64>,
+        as_of_ms: i64,
+    ) -> bool {
+        let Some(back) = &order.back else { return false };
+        if !back.people.is_empty() {
+            // Their events stay counted, so it does not matter whether they were forgotten by then.
+            return times.start < self.latest_date_ms(order.reaches_ms());
+        }
+        let is_read = |name: &str| read.names.as_ref().is_none_or(|names| names.contains(name));
+        order.ended_ms.is_none_or(|ended_ms| ended_ms > as_of_ms)
+            && back.metrics.iter().any(|of| !of.is_defined && is_read(&of.metric))
+            && order.days.iter().any(|days| days.from_ms < times.end && times.start < days.to_ms)
+    }
+
+    /// Whether another definition may have made the counts that these times had at `as_of_ms`.
+    fn was_redefined(&self, query: &MetricQuery, times: &Range<i64>, as_of_ms: i64) -> bool {
+        let (agreed, tenant) = (self.service.agreed(), &self.caller.tenant);
+        let past = agreed.state().past_of(tenant, &query.metric);
+        let Some(present) = agreed.definitions_of(tenant).get(&query.metric) else {
+            // A removed metric has hidden the events of its name.
+            return past.replaced_ms(|_| true) > Some(as_of_ms);
+        };
+        let asked = query.group_by.iter().chain(query.filters.iter().map(|of| &of.dimension));
+        let asked: Vec<FieldRef> = asked.map(|name| FieldRef::parse(name)).collect();
+        let last_read = present.dimensions.iter().rposition(|field| asked.contains(field));
+        let differs = |earlier: &MetricDefinition| {
+            counts_others(earlier, &present.definition, last_read.map_or(0, |at| at + 1))
+                || may_count_more(&present.definition, earlier)
+                || FieldRef::parse(&earlier.value) != present.value
+        };
+        let Some(changed_ms) = past.replaced_ms(differs).max(past.returned_ms) else {
+            return false;
+        };
+        let stale = times.start..times.end.min(self.latest_date_ms(changed_ms));
+        let was_replayed = order::find(agreed.state(), tenant, &query.metric).is_some_and(|made| {
+            made.failure.is_none()
+                && made.began_ms >= changed_ms
+                && made.ended_ms.is_some_and(|ended_ms| ended_ms <= as_of_ms)
+                && made.days.iter().any(|of| of.from_ms <= stale.start && stale.end <= of.to_ms)
+        });
+        changed_ms > as_of_ms || !(stale.is_empty() || was_replayed)
+    }
+
+    /// A time after that of every event that had arrived by `arrived_ms`.
+    fn latest_date_ms(&self, arrived_ms: i64) -> i64 {
+        arrived_ms.saturating_add(ahead_ms(self.service.router()))
+    }
+}

@@ -1,0 +1,82 @@
+//! An answer with `as_of` is only complete if it is what was answered then.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS, rfc3339};
+
+use crate::http::harness::{ForwardClock, TestNode};
+
+/// A node with one event `a` and one event `b`, both of three days ago.
+async fn start() -> (TestNode, Arc<ForwardClock>) {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node = TestNode::start_on(machine, |_| ()).await;
+    let time_ms = node.node().app().now_ms() - 3 * DAY_MS;
+    let events = ["a", "b"].map(
+        |name| json!({"event": name, "user_id": name, "import_label": name, "timestamp": time_ms}),
+    );
+    assert!(node.post_json("/v1/events", &json!(events)).await.is_ok());
+    (node, clock)
+}
+
+/// A time after all that has happened, and before all that follows.
+fn moment(node: &TestNode, clock: &ForwardClock) -> i64 {
+    let now_ms = node.node().app().now_ms();
+    clock.advance(SECOND_MS);
+    now_ms
+}
+
+async fn receipt(node: &TestNode, question: &str, as_of_ms: i64) -> Value {
+    let got = node.get(&format!("/v1/query?{question}&as_of={as_of_ms}")).await;
+    assert!(got.is_ok(), "{question}: {got:?}");
+    got.body["receipt"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_is_incomplete_without_deleted_events() {
+    let (node, clock) = start().await;
+    let before = moment(&node, &clock);
+    node.take_back("/v1/events/delete", json!({"import": "a"})).await;
+    let after = moment(&node, &clock);
+    for (question, as_of_ms, is_complete) in [
+        ("metric=a&range=7d", before, false),
+        ("formula=b/a&range=2d&compare=previous", before, false),
+        ("metric=a&range=1h", before, true),
+        ("metric=b&range=7d", before, true),
+        ("metric=a&range=7d", after, true),
+    ] {
+        assert_eq!(receipt(&node, question, as_of_ms).await["complete"], is_complete, "{question}");
+    }
+    node.take_back("/v1/events/forget", json!({"users": ["b"]})).await;
+    for as_of_ms in [after, moment(&node, &clock)] {
+        assert_eq!(receipt(&node, "metric=b&range=7d", as_of_ms).await["complete"], false);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_is_incomplete_if_another_definition_counted_then() {
+    let (node, clock) = start().await;
+    let define = async |event: &str, dimensions: &[&str]| {
+        let definition = json!({"name": "m", "event": [event], "dimensions": dimensions});
+        assert!(node.post_json("/v1/definitions", &definition).await.is_ok());
+    };
+    define("a", &[]).await;
+    let before = moment(&node, &clock);
+    define("a", &["source"]).await;
+    assert_eq!(receipt(&node, "metric=m&range=7d", before).await["complete"], true);
+    define("b", &["source"]).await;
+    for as_of_ms in [before, moment(&node, &clock)] {
+        assert_eq!(receipt(&node, "metric=m&range=7d", as_of_ms).await["complete"], false);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_has_the_watermark_of_its_time() {
+    let (node, _) = start().await;
+    let as_of_ms = (node.node().app().now_ms() / HOUR_MS - 2) * HOUR_MS;
+    let got = receipt(&node, "metric=a&range=7d", as_of_ms).await;
+    let watermark = got["watermark"].as_str().expect("a watermark").to_owned();
+    assert!((rfc3339(as_of_ms - HOUR_MS)..=rfc3339(as_of_ms)).contains(&watermark), "{got}");
+}
