@@ -11,6 +11,7 @@ pub mod place;
 mod probe;
 pub mod record;
 pub mod restore;
+mod room;
 pub mod rounds;
 pub mod seal;
 pub mod vault;
@@ -262,7 +263,10 @@ impl Backups {
                     Ok(()) = cancelled => Err("it was cancelled".to_owned()),
                 };
                 hold::release(&self.router, &self.node).await;
-                made
+                match made {
+                    Ok(made) => Ok(made),
+                    Err(why) => Err(self.make_room(&order, began_ms, why).await),
+                }
             };
             let Some(made) = context.wait(work).await else {
                 let release = hold::release(&self.router, &self.node);

@@ -12,8 +12,11 @@ use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::tenant::Tenant;
 use tempfile::TempDir;
 
+use super::place::Place;
 use super::record::{self, Made, Record};
 use super::rounds::Rounds;
+use super::vault::Vault;
+use super::writer::Progress;
 use super::{Backups, Order};
 use crate::config::Config;
 use crate::config::units::ByteSize;
@@ -146,5 +149,44 @@ async fn a_result_that_could_not_be_recorded_is_recorded_later() {
     until("the record", async || backups.record().running.is_none()).await;
     assert_eq!(outcome.made, Err(backups.record().failure.expect("recorded").why));
     router.supervisor().stop_actor(ACTOR).await;
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_makes_room_in_a_full_place_if_its_newest_backup_is_whole() {
+    let ((backups, _dir), dir) = (start().await, tempfile::tempdir().expect("a directory"));
+    let (router, url) = (&backups.router, dir.path().display().to_string());
+    let order = |keep| Order { url: url.clone(), keep, dry_run: false, allow_missing: false };
+    let (keeps_all, progress) = (order(Some(0)), Progress::default());
+    for began_ms in [1_000, 2_000, 3_000] {
+        backups.claim(began_ms).await.expect("recorded");
+        let making = Box::pin(backups.carry_out(&keeps_all, began_ms, &progress));
+        let (made, ..) = making.await.expect("is made");
+        record::end(router, &backups.node, began_ms, Ok(&made)).await.expect("recorded");
+    }
+    let place = Place::open(&url).expect("opens");
+    let vault = Vault::new(&place, router.cluster_id());
+    let all = vault.backups().await.expect("lists");
+    let full = format!("{url}: 400 Bad Request (XMinioAdminBucketQuotaExceeded)");
+    backups.claim(4_000).await.expect("recorded");
+    for (keep, failure, deleted) in [
+        (None, full.clone(), 0),
+        (Some(0), full.clone(), 0),
+        (Some(1), format!("{url}: 503 Service Unavailable"), 0),
+        (Some(1), "shard 0: No space left on device".to_owned(), 0),
+        (Some(2), full.clone(), 1),
+    ] {
+        let told = backups.make_room(&order(keep), 4_000, failure).await;
+        assert_eq!(vault.backups().await.expect("lists"), &all[deleted..], "{told}");
+    }
+
+    let mut newest = vault.read(&all[2]).await.expect("reads");
+    vault.remove_piece(&newest.metadata[0].0).await.expect("removes");
+    let told = backups.make_room(&order(Some(1)), 4_000, full.clone()).await;
+    assert!(told.ends_with("lacks pieces"), "{told}");
+    newest.id = "of-a-clone".to_owned();
+    vault.write(&newest).await.expect("writes");
+    let told = backups.make_room(&order(Some(1)), 4_000, full).await;
+    assert!(told.contains("is not the last backup"), "{told}");
     router.shutdown().await;
 }

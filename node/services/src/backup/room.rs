@@ -1,0 +1,60 @@
+//! Makes room in a place that is full. Old backups are normally deleted after a new one is
+//! complete, which never happens there. They share pieces, so nobody can delete them by hand.
+//!
+//! Only a request does this. A schedule must not lose backups while it makes none.
+
+use super::place::Place;
+use super::seal::Seal;
+use super::vault::Vault;
+use super::{Backups, Order, record};
+
+/// How buckets and file systems say that they are full.
+const FULL: [&str; 4] = ["quotaexceeded", "quota exceeded", "storagefull", "no space left"];
+
+impl Backups {
+    /// Applies the `keep` of a request that has failed, if that is because its place is full.
+    /// Returns the `failure`, with what was done about it.
+    pub(super) async fn make_room(&self, order: &Order, began_ms: i64, failure: String) -> String {
+        let text = failure.to_ascii_lowercase();
+        if order.dry_run || !FULL.iter().any(|sign| text.contains(sign)) {
+            return failure;
+        }
+        // It may also be the disk of a node that is full.
+        let is_blamed = |place: &Place| failure.starts_with(&format!("{}: ", place.name()));
+        let Some(place) = Place::open(&order.url).ok().filter(is_blamed) else { return failure };
+        let removed = match order.keep {
+            None | Some(0) => Ok(0),
+            Some(keep) => self.prune_early(&place, keep as usize, began_ms).await,
+        };
+        match removed {
+            Ok(0) => format!("{failure}; add room, or request a backup with a lower --keep"),
+            Ok(count) => format!("{failure}; deleted {count} of the old backups, so try again"),
+            Err(why) => format!("{failure}; old backups could not be deleted: {why}"),
+        }
+    }
+
+    /// Deletes all but `keep` of the existing backups, and returns how many that were.
+    async fn prune_early(
+        &self,
+        place: &Place,
+        keep: usize,
+        began_ms: i64,
+    ) -> Result<usize, String> {
+        let seal = Seal::read(&self.config.key_file)?;
+        let vault = Vault::new(place, self.router.cluster_id()).with_key(seal);
+        let all = vault.backups().await?;
+        let Some(newest) = all.last().filter(|_| all.len() > keep) else { return Ok(0) };
+        // Otherwise a clone may write there, or the listing has gaps.
+        if self.record().last.is_none_or(|last| last.id != *newest) {
+            return Err(format!("{newest} is not the last backup that this cluster has made"));
+        }
+        let manifest = vault.read(newest).await?;
+        let there = vault.pieces().await?;
+        if !manifest.pieces().all(|piece| there.contains(&piece.0)) {
+            return Err(format!("the newest one, {newest}, lacks pieces"));
+        }
+        record::confirm(&self.router, &self.node, began_ms, None).await?;
+        let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
+        vault.prune(keep, newest, &losses).await
+    }
+}
