@@ -10,7 +10,7 @@ use std::error::Error;
 const ANSWER_CHARS_MAX: usize = 300;
 
 /// Advice, and the words in an explanation that call for it. The first match counts.
-const ADVICE: [(&[&str], &str); 10] = [
+const ADVICE: [(&[&str], &str); 12] = [
     (
         &["/latest/api/token", "/latest/meta-data/"],
         "found no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the \
@@ -30,6 +30,15 @@ const ADVICE: [(&[&str], &str); 10] = [
     (
         &["header 'x-amz-checksum", "Header 'x-amz-checksum"],
         "set AWS_REQUEST_CHECKSUM_CALCULATION=when_required to upload without this header",
+    ),
+    (
+        &["with Object Lock parameters", "using Object Lock"],
+        "object lock needs checksums: unset AWS_REQUEST_CHECKSUM_CALCULATION if it is set",
+    ),
+    (
+        &["MaxVersionsExceeded", "limit on the number of versions"],
+        "nodes replace some objects every minute: let a lifecycle rule expire noncurrent versions, \
+         or raise the server's limit",
     ),
     (&["ETag Header missing"], "check that the endpoint is an S3 server"),
     (&["object with invalid path"], "remove or rename that object"),
@@ -93,6 +102,7 @@ fn short_answer(answer: &str) -> String {
         _ if body.trim().is_empty() || body.contains("</") => status.to_owned(),
         _ => answer.to_owned(),
     };
+    let short = short.replace("&#39;", "'");
     let short = short.trim_end().trim_end_matches('.').chars().take(ANSWER_CHARS_MAX);
     short.map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

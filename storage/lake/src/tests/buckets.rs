@@ -165,6 +165,19 @@ async fn a_refusal_is_told_in_one_line_with_advice() {
 }
 
 #[tokio::test]
+async fn refusals_of_a_bucket_with_versions_come_with_advice() {
+    for (code, message, advice) in [
+        ("MaxVersionsExceeded", "You&#39;ve exceeded it", "You've exceeded it; nodes replace"),
+        ("InvalidRequest", "required for requests with Object Lock parameters", "unset AWS_"),
+    ] {
+        let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+        let (server, _) = serve("400 Bad Request", &body, None);
+        let why = write(&server, &[]).await.expect_err("is refused");
+        assert!(why.contains(advice), "{why}");
+    }
+}
+
+#[tokio::test]
 async fn the_cause_of_a_failed_connection_is_named() {
     let (plain, _) = serve("400 Bad Request", "", None);
     let no_keys = [
