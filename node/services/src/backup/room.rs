@@ -50,11 +50,15 @@ impl Backups {
         }
         let manifest = vault.read(newest).await?;
         let there = vault.pieces().await?;
-        if !manifest.pieces().all(|piece| there.contains(&piece.0)) {
+        if !manifest.pieces().all(|piece| there.contains_key(&piece.0)) {
             return Err(format!("the newest one, {newest}, lacks pieces"));
         }
         record::confirm(&self.router, &self.node, began_ms, None).await?;
         let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
-        vault.prune(keep, newest, &losses).await
+        match vault.prune(keep, newest, &losses).await {
+            (0, Err(why)) => Err(why),
+            // The next backup reports those that stay.
+            (removed, _) => Ok(removed),
+        }
     }
 }
