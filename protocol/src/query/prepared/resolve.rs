@@ -124,15 +124,20 @@ impl Resolved {
     /// Resolves the names for a query that reads raw events, even if a metric could answer it.
     pub fn of_events(query: &MetricQuery, definitions: &DefinitionSet) -> Self {
         let (names, own) = events_behind(&query.metric, definitions);
+        let metric = &query.metric;
+        let dimensions =
+            Dimensions { metric, names: definitions.dimensions_of(metric), has_event: false };
         let (mut fields, mut group_names) = (Vec::<String>::new(), Vec::new());
         for asked in &query.group_by {
             let field = FieldRef::parse(asked);
             if fields.iter().all(|known| FieldRef::parse(known) != field) {
                 fields.push(asked.clone());
-                let name = match field {
-                    FieldRef::Event => "event",
-                    FieldRef::DeviceType => "device_type",
-                    FieldRef::CountryCode => "country_code",
+                let name = match (dimensions.find("group_by", asked), field) {
+                    // Clients must find a group under the same name as in an answer from windows.
+                    (Ok((_, name)), _) => name,
+                    (_, FieldRef::Event) => "event",
+                    (_, FieldRef::DeviceType) => "device_type",
+                    (_, FieldRef::CountryCode) => "country_code",
                     _ => asked,
                 };
                 group_names.push(name.to_owned());

@@ -18,7 +18,10 @@ fn resolve(pairs: &[(&str, &str)]) -> Result<Resolved, Problem> {
     let set = DefinitionSet::compile(1, vec![definition]).expect("valid");
     let params =
         QueryParams::from_pairs([("range", "1h")].iter().chain(pairs).copied()).expect("names");
-    Resolved::of(&MetricQuery::parse(&params).expect("valid"), &set)
+    let query = MetricQuery::parse(&params).expect("valid");
+    let resolved = Resolved::of(&query, &set)?;
+    assert_eq!(Resolved::of_events(&query, &set).group_names, resolved.group_names);
+    Ok(resolved)
 }
 
 #[test]
