@@ -99,6 +99,14 @@ test("a click in a panel or in Explore lists as many events as it shows", async 
     await expect(page.getByRole("dialog")).toHaveCount(0);
     await expect(listed(page)).toHaveText([/sku: old/]);
   });
+  await test.step("a row whose range was rounded, page by page", async () => {
+    await untouched.send(Array(60).fill({ event: "look", timestamp: at(0), source: "web" }));
+    const rows = 'metric=look&picture=table&group=["source"]';
+    await page.goto(`${untouched.url}/explore?from=${at(0.25)}&to=${at(3)}&${rows}`);
+    await page.getByRole("row", { name: "web 60" }).getByRole("button").click();
+    await page.getByRole("button", { name: "Show older ones" }).click();
+    await expect(listed(page)).toHaveCount(60);
+  });
   await test.step("a row of a formula, and Back", async () => {
     await explore('formula=buy/noise&picture=table&group=["sku"]');
     await page.getByRole("button", { name: "a", exact: true }).click();

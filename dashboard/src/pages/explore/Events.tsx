@@ -1,6 +1,7 @@
 import { useInfiniteQuery } from "@tanstack/react-query";
 import { X } from "lucide-react";
-import { type EventRecord, events, named } from "../../api/events/events";
+import type { Result } from "../../api/answers/useAnswer";
+import { type EventRecord, type EventsPage, events, named } from "../../api/events/events";
 import { merged, useNewEvents } from "../../api/events/useNewEvents";
 import { clock, moment, number } from "../../lib/format";
 import { LostNote } from "../../panels/LostNote";
@@ -19,21 +20,30 @@ type Change = { events?: true | undefined; search?: string | undefined; user?: s
 export function Events({
   question,
   what,
+  counted,
   tz,
   onChange,
 }: {
   question: Question;
   /** Describes the events, if the name of their metric does not. */
   what?: string;
+  /** The answer whose range is listed: counts are rounded to whole windows, and lists are not. */
+  counted?: Result | undefined;
   tz: string;
   onChange: (change: Change) => void;
 }) {
   const asked = eventsQuery(question, tz);
   const list = useInfiniteQuery({
-    queryKey: ["events", asked],
-    queryFn: ({ pageParam, signal }) => events(asked, pageParam, signal),
-    initialPageParam: null as string | null,
-    getNextPageParam: (page) => page.cursor,
+    // The counted range moves with the clock. In the key, it would reset a list that is being read.
+    queryKey: ["events", asked, ...(counted ? [counted.asked] : [])],
+    queryFn: ({ pageParam: previous, signal }) => {
+      const read = counted?.data && (previous ?? counted.data).receipt;
+      const within = read ? { ...question, from: read.from, to: read.to } : question;
+      return events(eventsQuery(within, tz), previous?.cursor ?? null, signal);
+    },
+    enabled: !counted || counted.isError || (Boolean(counted.data) && !counted.isPlaceholderData),
+    initialPageParam: null as EventsPage | null,
+    getNextPageParam: (page): EventsPage | null => (page.cursor ? page : null),
     // A person's new events are added instead, which keeps the rows that are shown.
     refetchOnWindowFocus: !question.user,
   });

@@ -341,6 +341,7 @@ export function Explore() {
             ? { what: `${name === "*" ? "Every event" : name}, regardless of the formula` }
             : {})}
           question={question}
+          counted={isAsked && !overTime ? ranked : undefined}
           tz={tz}
           onChange={set}
         />
