@@ -85,6 +85,15 @@ test("a click in a panel or in Explore lists as many events as it shows", async 
     await click(bars.nth(7));
     await expect(listed(page)).toHaveText([/sku: [bc]/, /sku: [bc]/]);
   });
+  await test.step("Other in a ring", async () => {
+    await untouched.send(bought([9], [..."aabbccddeefg"]) as never);
+    const query = { metric: "buy", group_by: ["sku"] };
+    const data = { title: "Ring", panels: [{ id: "a", kind: "query", picture: "ring", query }] };
+    await expect(await page.request.put(`${untouched.url}/v1/dashboards/ring`, { data })).toBeOK();
+    await page.goto(`${untouched.url}/dashboards/ring?from=${at(9)}&to=${at(10)}`);
+    await page.getByRole("button", { name: /^Other/ }).click();
+    await expect(listed(page)).toHaveText([/sku: [fg]/, /sku: [fg]/]);
+  });
   await test.step("a running total", async () => {
     await explore("metric=buy&picture=bar&running=total");
     await click(bars.nth(1));

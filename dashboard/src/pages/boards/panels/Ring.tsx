@@ -17,6 +17,8 @@ interface RingProps {
   onPick: (name: string | null) => void;
   /** Opens the events behind a row; undefined if the visitor may not read events. */
   onEvents: ((row: Row) => void) | undefined;
+  /** Opens the events of all groups but the `drawn` ones. */
+  onOtherEvents: (drawn: Row[]) => void;
 }
 
 interface Part {
@@ -46,7 +48,7 @@ export function partsOf(
 }
 
 export default function Ring(props: RingProps) {
-  const { label, rows, dimension, value, total, unit, onPick, onEvents } = props;
+  const { label, rows, dimension, value, total, unit, onPick, onEvents, onOtherEvents } = props;
   const whole = total || 1;
   const parts = partsOf(rows, dimension, value, total ?? 0);
   let begun = 0;
@@ -93,25 +95,24 @@ export default function Ring(props: RingProps) {
           );
           const { name } = part;
           const row = name === undefined ? undefined : rows[i];
+          const open = () => (row ? onEvents?.(row) : onOtherEvents(rows.slice(0, i)));
           return (
             <li key={part.color} className="flex">
-              {name === undefined ? (
-                <span
-                  className={`flex min-w-0 flex-1 items-center gap-2 px-2 py-1 text-muted ${onEvents ? "mr-7" : ""}`}
-                >
+              {name === undefined && !onEvents ? (
+                <span className="flex min-w-0 flex-1 items-center gap-2 px-2 py-1 text-muted">
                   {content}
                 </span>
               ) : (
                 <button
                   type="button"
-                  title={`Show only ${text}`}
+                  title={row ? `Show only ${text}` : "Show its events"}
                   className="flex min-w-0 flex-1 items-center gap-2 rounded-md px-2 py-1 text-left hover:bg-raised"
-                  onClick={() => onPick(name)}
+                  onClick={name === undefined ? open : () => onPick(name)}
                 >
                   {content}
                 </button>
               )}
-              {onEvents && row ? <EventsButton name={text} onClick={() => onEvents(row)} /> : null}
+              {onEvents ? <EventsButton name={text} onClick={open} /> : null}
             </li>
           );
         })}

@@ -69,7 +69,7 @@ const ofAllGroups = (source: Source): Source => ({
 });
 
 /** Leaves out the `drawn` groups. Filters cannot exclude combinations of several dimensions. */
-function without(source: Source, drawn: Row["group"][]): Source {
+export function without(source: Source, drawn: Row["group"][]): Source {
   const [dimension, ...more] = Object.keys(drawn[0] ?? {});
   const label = `${source.label}: Other`;
   if (dimension === undefined || more.length) {
