@@ -17,7 +17,7 @@ import {
   PICTURES,
   pictureOf,
   type Question,
-  RUNNING,
+  runningOptions,
   STEPS,
   TOPS,
   topOf,
@@ -41,6 +41,7 @@ export function QuestionForm({
   onChange: (change: Change) => void;
 }) {
   const name = metricOf(question);
+  const running = runningOptions(question.running);
   const groups = question.group ?? [];
   const shown = question.agg ?? ["count"];
   const isFormula = question.formula !== undefined;
@@ -163,11 +164,11 @@ export function QuestionForm({
             />
             <select
               aria-label="Each step"
-              value={RUNNING.findIndex(({ value }) => value === question.running)}
-              onChange={(e) => set({ running: RUNNING[Number(e.target.value)]?.value })}
+              value={running.findIndex(({ value }) => value === question.running)}
+              onChange={(e) => set({ running: running[Number(e.target.value)]?.value })}
               className="rounded-md border border-line bg-surface px-2.5 py-1.5"
             >
-              {RUNNING.map(({ label }, i) => (
+              {running.map(({ label }, i) => (
                 <option key={label} value={i}>
                   {label}
                 </option>

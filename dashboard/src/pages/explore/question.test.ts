@@ -13,6 +13,7 @@ import {
   nameInFormula,
   questionSchema,
   restOf,
+  runningOptions,
   seriesQuery,
   stepOf,
   totalQuery,
@@ -238,4 +239,16 @@ describe("what is drawn", () => {
 it("keeps a person's id, however long", () => {
   const user = "u".repeat(256);
   expect(questionSchema.parse({ user }).user).toBe(user);
+});
+
+it.each([14, "14"])("a moving average of %j steps is asked for and offered", (running) => {
+  expect(totalQuery(questionSchema.parse({ running }), "UTC").running).toBe("14");
+  expect(runningOptions(running).map(({ value }) => value)).toEqual([
+    undefined,
+    "total",
+    3,
+    7,
+    14,
+    30,
+  ]);
 });

@@ -26,14 +26,19 @@ export const AGGREGATES = [
 ] as const;
 export const PICTURES = ["line", "bar", "breakdown", "table"] as const;
 export const STEPS = ["auto", "1m", "5m", "15m", "1h", "1d", "1w", "1mo"] as const;
-/** Options for running totals and moving averages. */
-export const RUNNING = [
-  { value: undefined, label: "Each step alone" },
-  { value: "total", label: "Running total" },
-  { value: 3, label: "Average of 3" },
-  { value: 7, label: "Average of 7" },
-  { value: 30, label: "Average of 30" },
-] as const;
+/** The moving averages that are always offered, in steps. */
+const AVERAGES = [3, 7, 30];
+/** Options for running totals and moving averages, including the `chosen` one. */
+export function runningOptions(chosen: string | number | undefined) {
+  const averages = new Set(Number(chosen) ? [...AVERAGES, Number(chosen)] : AVERAGES);
+  return [
+    { value: undefined, label: "Each step alone" },
+    { value: "total" as const, label: "Running total" },
+    ...[...averages]
+      .sort((a, b) => a - b)
+      .map((value) => ({ value, label: `Average of ${value}` })),
+  ];
+}
 /** The aggregates that add up across groups; the rest have no "other" group. */
 const ADDITIVE = new Set(["count", "events", "sum"]);
 /**
@@ -76,7 +81,7 @@ export const questionSchema = viewSchema.extend({
   unit: z.string().max(20).optional().catch(undefined),
   step: z.enum(STEPS).optional().catch(undefined),
   running: z
-    .union([z.literal("total"), z.literal(3), z.literal(7), z.literal(30)])
+    .union([z.literal("total"), z.coerce.number().int().min(2)])
     .optional()
     .catch(undefined),
   group: z.array(z.string().max(400)).max(4).optional().catch(undefined),

@@ -2,7 +2,7 @@
 import type { ReactNode } from "react";
 import type { Asked, BoardPanel } from "../../../api/dashboards";
 import { COMPARISONS } from "../../../search/view";
-import { RUNNING, STEPS } from "../../explore/question";
+import { runningOptions, STEPS } from "../../explore/question";
 
 const input = "w-full rounded-md border border-line bg-surface px-2.5 py-1.5 text-sm text-ink";
 const TOPS = { line: [5, 10, 20], ranking: [5, 10, 20, 50, 100] };
@@ -55,7 +55,7 @@ export function MoreForm({ panel, asked, isOverTime, isGrouped, set, ask }: More
             value={`${asked.running ?? ""}`}
             onChange={(value) => ask({ running: number(value) ?? (value || undefined) })}
           >
-            {RUNNING.map(({ label, value }) => (
+            {runningOptions(asked.running).map(({ label, value }) => (
               <option key={label} value={value ?? ""}>
                 {label}
               </option>
