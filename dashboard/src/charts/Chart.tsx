@@ -133,7 +133,7 @@ function inWords(props: ChartProps): string {
   const isOpen = openFromMs !== null && openFromMs !== undefined && openFromMs <= last;
   const parts = [`${count(times.length, "step")} from ${moment(first, tz)} to ${moment(last, tz)}`];
   if (isOpen) parts[0] += ", the last of which is not over yet";
-  if (isPartial) parts.push("Shards are missing from it");
+  if (isPartial) parts.push("Some data is missing from it");
   for (const s of series.slice(0, SERIES_SAID_MAX)) {
     let [low, high] = [-1, -1];
     s.values.forEach((value, i) => {

@@ -9,7 +9,7 @@ import { About, namesIn } from "../charts/incidents";
 import { clock } from "../lib/format";
 import { heldOf } from "../search/view";
 import { Receipt } from "./Receipt";
-import { isPartial } from "./receiptText";
+import { isPartial, toldBy } from "./receiptText";
 
 interface PanelProps {
   title: string;
@@ -134,11 +134,9 @@ function Honesty(props: {
   const { title, answers, staleSinceMs, withoutFilters, tz } = props;
   // Show no receipt until all answers have loaded.
   const isLoading = answers.some(({ data, isError }) => !data && !isError);
-  const told = (isLoading ? [] : answers).flatMap(({ asked, data }) =>
-    data ? [{ asked, receipt: data.receipt }] : [],
-  );
+  const told = isLoading ? [] : toldBy(answers);
   const stale = staleSinceMs === null ? null : `Stale since ${clock(staleSinceMs, tz)}`;
-  const wrong = [...(stale ? [stale] : []), ...(isPartial(told) ? ["Shards are missing"] : [])];
+  const wrong = [...(stale ? [stale] : []), ...(isPartial(told) ? ["Some data is missing"] : [])];
   if (answers.length === 0 && !stale && withoutFilters.length === 0) return null;
   return (
     <footer className="mt-2 flex min-h-4 flex-wrap gap-x-4 gap-y-1 text-xs">

@@ -2,7 +2,9 @@ import { Problem } from "@tallymesh/react";
 import type { ReactNode } from "react";
 import type { Together } from "../api/answers/completeness";
 import type { Result } from "../api/answers/useAnswer";
+import { isPartial, toldBy } from "./receiptText";
 import {
+  DataMissing,
   Failed,
   ForeignFilter,
   isBlank,
@@ -56,6 +58,8 @@ export function PanelBody({ panel, results, event, isEmpty, children }: PanelBod
   }
   if (results.some((r) => !r.data)) return <Skeleton height="h-full" />;
   if (isEmpty) {
+    const told = toldBy(results);
+    if (isPartial(told)) return <DataMissing told={told} />;
     if (panel.filters.length)
       return <NothingMatches onClear={() => panel.set({ filter: undefined })} />;
     if (isBlank(results.map((r) => r.data))) return <NoEventsYet event={event} />;

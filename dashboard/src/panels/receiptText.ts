@@ -1,5 +1,7 @@
 // Describes a receipt in words: a summary line under each panel, and the details behind it.
+
 import type { MetricQuery, Receipt } from "@tallymesh/react";
+import type { Result } from "../api/answers/useAnswer";
 import { filterInWords } from "../lib/filterText";
 import { count, moment, number, percent, plusMinus } from "../lib/format";
 
@@ -7,6 +9,10 @@ export interface Told {
   asked: MetricQuery;
   receipt: Receipt;
 }
+
+/** Returns the receipts of the answers that have arrived. */
+export const toldBy = (results: readonly Result[]): Told[] =>
+  results.flatMap(({ asked, data }) => (data ? [{ asked, receipt: data.receipt }] : []));
 
 /** Returns the shard counts of the answer to which the fewest shards contributed. */
 const leastOf = (told: Told[]): Receipt["shards"] =>
@@ -122,6 +128,22 @@ function exactness(told: Told[]): string {
     : "Exact: every event was counted, none was estimated.";
 }
 
+/** Says what partial answers lack. A receipt names every cause but retention. */
+export function whyPartial(told: Told[]): string {
+  const { asked, answered } = leastOf(told);
+  const missing = asked - answered;
+  if (missing > 0)
+    return `${answered} of ${count(asked, "shard")} answered. What the other ${missing === 1 ? "one has" : `${missing} have`} counted is missing here.`;
+  if (gapsOf(told).length > 0) return "Files were archived, and what they hold is missing here.";
+  if (uncountedOf(told).length > 0)
+    return "Events that arrived before the metric was defined are missing here.";
+  if (lostOf(told).length > 0) return "Some of what was acknowledged may be missing.";
+  const time = told.some((t) => t.receipt.compared) ? "this or the compared range" : "this range";
+  return told.some(({ receipt }) => !receipt.complete && receipt.sources.includes("raw"))
+    ? `Raw events are needed for this, and some of ${time} may no longer be kept (retention.raw).`
+    : `Some of ${time} is missing; it may be older than what is kept (retention).`;
+}
+
 export interface Said {
   term: string;
   text: string;
@@ -129,8 +151,7 @@ export interface Said {
 
 /** What was asked, what was counted, how exact it is and how fresh. */
 export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
-  const { asked, answered } = leastOf(told);
-  const missing = asked - answered;
+  const { asked } = leastOf(told);
   const archived = gapsOf(told).map(({ from, to, restore, files }) => ({
     term: "Archived",
     text: `From ${moment(Date.parse(from), tz)} to ${moment(Date.parse(to), tz)}. To bring ${
@@ -147,13 +168,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
       ? "Every event of that time that sampling kept"
       : "Every acknowledged event of that time";
   const counted = isPartial(told)
-    ? missing > 0
-      ? `${answered} of ${count(asked, "shard")} answered. What the other ${missing === 1 ? "one has" : `${missing} have`} counted is missing here.`
-      : archived.length > 0
-        ? "Files were archived, and what they hold is missing here."
-        : uncounted.length > 0
-          ? "Events that arrived before the metric was defined are missing here."
-          : "Some of what was acknowledged may be missing."
+    ? whyPartial(told)
     : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. ${included} is in it, once.`;
   const exact = [exactness(told)];
   const other = largest(told, (r) => r.other_share);

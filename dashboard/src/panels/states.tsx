@@ -1,10 +1,12 @@
 // The placeholders that a panel shows instead of a chart: loading, no events yet, no matches, or an
 // error. A panel without data never shows an empty frame or a zero.
+
 import { type Answer, dimensionOf, Problem, Unreachable } from "@tallymesh/react";
 import { CalendarX2, Check, Copy, FilterX, PlugZap, SearchX, Unplug } from "lucide-react";
 import { type ReactNode, useState } from "react";
 import { curl } from "../api/client/session";
 import { asWord } from "../lib/format";
+import { type Told, whyPartial } from "./receiptText";
 
 export function Skeleton({ height = "h-56" }: { height?: string }) {
   return (
@@ -112,11 +114,14 @@ export function ShardsMissing() {
   );
 }
 
-export function FilesArchived() {
+/** Shown when partial answers leave nothing to draw, which does not mean that nothing happened. */
+export function DataMissing({ told }: { told: Told[] }) {
+  const isArchived = told.some(({ receipt }) => receipt.archived?.length);
   return (
-    <Message icon={<Unplug size={22} />} title="Some of this time is archived">
+    <Message icon={<Unplug size={22} />} title="Data is missing for this time">
       <p className="max-w-md text-xs text-muted">
-        A rate needs all of it. The receipt says how to bring it back.
+        {whyPartial(told)}
+        {isArchived ? " The receipt below says how to bring them back." : ""}
       </p>
     </Message>
   );

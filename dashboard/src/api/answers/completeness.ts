@@ -6,11 +6,19 @@ import { notifyManager, useQueryClient } from "@tanstack/react-query";
 import { useCallback, useRef, useSyncExternalStore } from "react";
 import type { Result } from "./useAnswer";
 
-const lacksShards = ({ receipt }: Answer) => receipt.shards.answered < receipt.shards.asked;
+export const lacksShards = ({ receipt }: Answer) => receipt.shards.answered < receipt.shards.asked;
 
 /** Whether every shard has answered, and could read all its files. */
-export const isWhole = (answer: Answer | undefined): boolean =>
+const isWhole = (answer: Answer | undefined): boolean =>
   answer !== undefined && !lacksShards(answer) && !answer.receipt.archived?.length;
+
+const isOfRaw = (answer: Answer | undefined) => answer?.receipt.sources.includes("raw");
+
+/** Whether answers cover the same events. Raw events expire long before their counts do. */
+export function canCombine(...answers: (Answer | undefined)[]): boolean {
+  const lacksRaw = answers.some((answer) => answer?.receipt.complete === false && isOfRaw(answer));
+  return answers.every(isWhole) && (!lacksRaw || answers.every(isOfRaw));
+}
 
 type Part = Pick<Result, "asked" | "data" | "isPlaceholderData">;
 
@@ -31,7 +39,7 @@ export function together(parts: readonly Part[], last: Together | null): Togethe
   const answers = parts.map((part) => part.data);
   // After a query changes, answers arrive one by one: keep the old chart until all have arrived.
   const isChanging = parts.some((part) => part.isPlaceholderData);
-  if (!isChanging && answers.every(isWhole)) return { asked, answers, state: "whole" };
+  if (!isChanging && canCombine(...answers)) return { asked, answers, state: "whole" };
   if (last && (isChanging || last.asked === asked))
     return { ...last, state: isChanging ? last.state : "held" };
   return { asked, answers, state: "partial" };

@@ -1,9 +1,10 @@
-import { type Answer, filterFor, queryString, type Row } from "@tallymesh/react";
+import { filterFor, queryString, type Row } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { useNavigate, useSearch } from "@tanstack/react-router";
 import { Download, Image, Terminal } from "lucide-react";
 import { lazy, type ReactNode, Suspense, useCallback, useRef, useState } from "react";
-import { isWhole } from "../../api/answers/completeness";
+import { canCombine } from "../../api/answers/completeness";
+import type { Result } from "../../api/answers/useAnswer";
 import { useAnswer } from "../../api/answers/useAnswer";
 import { curl } from "../../api/client/session";
 import type { Asked } from "../../api/dashboards";
@@ -17,7 +18,9 @@ import { moment, number, short, withUnit } from "../../lib/format";
 import { cellOf, download, sheet } from "../../lib/sheet";
 import { timesOf } from "../../panels/columns";
 import { Panel } from "../../panels/Panel";
+import { isPartial, toldBy } from "../../panels/receiptText";
 import {
+  DataMissing,
   Failed,
   isBlank,
   NoEventsYet,
@@ -182,7 +185,7 @@ export function Explore() {
       <Nothing
         hasFilters={filtersOf(question).length > 0}
         event={name}
-        answers={results.map((result) => result.data)}
+        results={results}
         onLater={() => setView({ range: "24h", from: undefined, to: undefined })}
         onClear={() => set({ filter: undefined, only: undefined })}
       />
@@ -199,7 +202,7 @@ export function Explore() {
         stepMs={stepMs}
         openFromMs={openFrom(shown.times, stepMs, total.data.receipt.to, endsNow(question))}
         readFromMs={readFrom(total.data.receipt)}
-        isPartial={!total.data.receipt.complete}
+        isPartial={isPartial(toldBy(results))}
         {...behind.ofChart(
           sourcesOfSeries(asked, shown.series, total.data, parts.data),
           stepMs,
@@ -218,7 +221,7 @@ export function Explore() {
       <Nothing
         hasFilters={filtersOf(question).length > 0}
         event={name}
-        answers={results.map((result) => result.data)}
+        results={results}
         onLater={() => setView({ range: "24h", from: undefined, to: undefined })}
         onClear={() => set({ filter: undefined, only: undefined })}
       />
@@ -228,7 +231,7 @@ export function Explore() {
         top={topOf(question)}
         rest={isSum(question) ? restAfter(rows.slice(0, topOf(question))) : undefined}
         total={
-          isChanging || !isGrouped || !isWhole(whole.data)
+          isChanging || !isGrouped || !canCombine(ranked.data, whole.data)
             ? null
             : (whole.data?.data[0]?.values[aggregate] ?? null)
         }
@@ -353,14 +356,15 @@ export function Explore() {
 interface NothingProps {
   hasFilters: boolean;
   event: string;
-  answers: (Answer | undefined)[];
+  results: Result[];
   onClear: () => void;
   onLater: () => void;
 }
 
-function Nothing({ hasFilters, event, answers, onClear, onLater }: NothingProps) {
+function Nothing({ hasFilters, event, results, onClear, onLater }: NothingProps) {
+  if (isPartial(toldBy(results))) return <DataMissing told={toldBy(results)} />;
   if (hasFilters) return <NothingMatches onClear={onClear} />;
-  if (!isBlank(answers)) return <NothingThen onLater={onLater} />;
+  if (!isBlank(results.map(({ data }) => data))) return <NothingThen onLater={onLater} />;
   return <NoEventsYet event={event === "*" ? "page_view" : event} />;
 }
 

@@ -2,7 +2,7 @@
 // and chart type.
 import { type Answer, LIVE_ROWS_MAX, type MetricQuery, type Row } from "@tallymesh/react";
 import { z } from "zod";
-import { isWhole } from "../../api/answers/completeness";
+import { canCombine } from "../../api/answers/completeness";
 import { propertyInQuery } from "../../api/events/fieldNames";
 import type { Said } from "../../api/events/properties";
 import { SERIES_COLORS, type Series } from "../../charts/model";
@@ -317,9 +317,11 @@ export function groupSeries(
   const times = timesOf(total);
   const place = new Map(times.map((time, i) => [time, i]));
   const empty = isSum(q) ? 0 : null;
-  const covered = total.data.map((row) =>
-    row.values[aggregate] === null || row.values[aggregate] === undefined ? null : empty,
-  );
+  // The groups may be unknown in a step whose total is known.
+  const withValue = (answer: Answer) =>
+    answer.data.filter((row) => (row.values[aggregate] ?? null) !== null);
+  const known = new Set(withValue(canCombine(parts, total) ? total : parts).map((row) => row.time));
+  const covered = total.data.map((row) => (known.has(row.time) ? empty : null));
   const found = new Map<string, { label: string; values: (number | null)[]; sum: number }>();
   for (const row of parts.data) {
     const key = row.rest ? REST : groupKey(row.group);
@@ -350,8 +352,8 @@ export function groupSeries(
 }
 
 /**
- * Returns the total minus the `shown` groups; null if groups are not additive, or if either answer
- * lacks shards.
+ * Returns the total minus the `shown` groups; null if groups are not additive, or if the answers
+ * cannot be combined.
  */
 export function restOf(
   shown: Row[],
@@ -361,7 +363,7 @@ export function restOf(
 ): number | null {
   const all = whole?.data[0]?.values[aggregate];
   if (!ADDITIVE.has(aggregate) || all === null || all === undefined) return null;
-  if (!isWhole(ranked) || !isWhole(whole)) return null;
+  if (!canCombine(ranked, whole)) return null;
   return Math.max(0, all - shown.reduce((sum, row) => sum + (row.values[aggregate] ?? 0), 0));
 }
 

@@ -7,6 +7,7 @@ import { columnAt, sum, timesOf } from "../../../panels/columns";
 import { Delta } from "../../../panels/Delta";
 import { Panel } from "../../../panels/Panel";
 import { PanelBody } from "../../../panels/PanelBody";
+import { isPartial, toldBy } from "../../../panels/receiptText";
 import { usePanel } from "../../../panels/usePanel";
 import { STEP_MS, stepName, zoomOf } from "../../../search/view";
 import {
@@ -127,7 +128,7 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
           stepMs={stepMs}
           openFromMs={openFrom(times, stepMs, total.data?.receipt.to, panel.isRelative)}
           readFromMs={readFrom(total.data?.receipt)}
-          isPartial={total.data?.receipt.complete === false}
+          isPartial={isPartial(toldBy(results))}
           {...(shown.threshold === undefined
             ? {}
             : {

@@ -84,12 +84,12 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
     >
       <PanelBody
         panel={panel}
-        results={[ranked]}
+        results={isRing ? [ranked, all] : [ranked]}
         event={eventOf(asked)}
         isEmpty={rows.length === 0}
       >
-        {isRing ? (
-          <Ring {...props} onOtherEvents={openOther} total={total?.values[aggregate] ?? null} />
+        {isRing && total ? (
+          <Ring {...props} onOtherEvents={openOther} total={total.values[aggregate] ?? null} />
         ) : (
           <Ranking
             {...props}

@@ -1,4 +1,4 @@
-import { useTogether } from "../../../api/answers/completeness";
+import { lacksShards, useTogether } from "../../../api/answers/completeness";
 import { useAnswer } from "../../../api/answers/useAnswer";
 import type { Asked } from "../../../api/dashboards";
 import { openFrom, readFrom, widthOf } from "../../../charts/axis";
@@ -9,7 +9,8 @@ import { columnAt, share, smoothed, sum, timesOf } from "../../../panels/columns
 import { Delta } from "../../../panels/Delta";
 import { Panel } from "../../../panels/Panel";
 import { Held, PanelBody } from "../../../panels/PanelBody";
-import { FilesArchived, ShardsMissing } from "../../../panels/states";
+import { toldBy } from "../../../panels/receiptText";
+import { DataMissing, ShardsMissing } from "../../../panels/states";
 import { usePanel } from "../../../panels/usePanel";
 import {
   FINE_DAYS_MAX,
@@ -205,10 +206,10 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
         isEmpty={!now.all && !now.some && Boolean(whole?.receipt.complete)}
       >
         {shownTogether.state === "partial" ? (
-          shownTogether.answers.some((answer) => answer?.receipt.archived) ? (
-            <FilesArchived />
-          ) : (
+          shownTogether.answers.some((answer) => answer && lacksShards(answer)) ? (
             <ShardsMissing />
+          ) : (
+            <DataMissing told={toldBy(results)} />
           )
         ) : (
           <Chart

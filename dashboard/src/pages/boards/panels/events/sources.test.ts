@@ -17,6 +17,7 @@ const total = {
     }),
   ),
   receipt: {
+    shards: { asked: 1, answered: 1 },
     from: today("09:20"),
     to: today("11:40"),
     compared: { from: yesterday("09:20"), to: yesterday("11:40") },

@@ -1,0 +1,71 @@
+// What panels show when some of their range is archived or no longer kept.
+import type { MetricQuery, Receipt, Row } from "@tallymesh/react";
+import { createElement, type FunctionComponent } from "react";
+import { prerender } from "react-dom/static";
+import { expect, it, vi } from "vitest";
+import { OverTime } from "./OverTime";
+import { Ranked } from "./Ranked";
+
+const node = vi.hoisted(() => ({ query: vi.fn() }));
+vi.mock("../../../api/answers/useAnswer", () => ({
+  useAnswer: (asked: MetricQuery) => ({ asked, data: node.query(asked) }),
+  staleSince: () => null,
+}));
+vi.mock("../../../api/client/session", () => ({ isShown: () => true, isGuest: () => false }));
+vi.mock("../../../search/useView", () => ({ useView: () => ({ view: {}, tz: "UTC" }) }));
+vi.mock("@tanstack/react-router", () => ({ useMatches: () => true }));
+vi.mock("../../../charts/Chart", () => ({
+  Chart: ({ series }: { series: { label: string; values: unknown }[] }) =>
+    series.map(({ label, values }) => `${label} ${JSON.stringify(values)}`).join(),
+}));
+
+const HOUR_MS = 3_600_000;
+const at = (hour: number) => new Date(hour * HOUR_MS).toISOString();
+const RANGE = { from: at(0), to: at(2) };
+const EXPIRED = { complete: false, sources: ["raw"] };
+const ARCHIVED = { complete: false, archived: [{ ...RANGE, restore: "aws", files: 1 }] };
+const BY_PLAN = { group_by: ["plan"] };
+const PRO = { group: { plan: "pro" }, values: { count: 20 } };
+const hours = (length: number) =>
+  Array.from({ length }, (_, i) => ({ time: at(i), values: { count: 100 } }));
+
+function answer(data: Row[], receipt: Partial<Receipt> = {}) {
+  const usual = { complete: true, shards: { asked: 2, answered: 2 }, sources: ["cold"], error: {} };
+  return { data, receipt: { ...RANGE, ...usual, watermark: at(2), ...receipt } };
+}
+
+/** Returns the text of a panel. */
+async function shown(picture: FunctionComponent<never>, asked = {}, more = {}): Promise<string> {
+  const props = { panel: { title: "Sales" }, asked: { metric: "buy", ...asked }, ...more };
+  const { prelude } = await prerender(createElement(picture as FunctionComponent<object>, props));
+  return (await new Response(prelude).text()).replace(/(<[^>]*>)+/g, " ");
+}
+
+it.each([
+  ["expired", EXPIRED],
+  ["archived", ARCHIVED],
+])("a ring invents no shares from %s events", async (_, receipt) => {
+  node.query.mockImplementation(({ groupBy }) =>
+    groupBy ? answer([PRO], receipt) : answer(hours(1)),
+  );
+  const text = await shown(Ranked, BY_PLAN, { panel: { title: "Plans", picture: "ring" } });
+  expect(text).toContain("pro 20");
+  expect(text).not.toMatch(/Other|%/);
+});
+
+it("a group has a gap where its events have expired", async () => {
+  node.query.mockImplementation(({ groupBy }) =>
+    groupBy ? answer([{ ...PRO, time: at(1) }], EXPIRED) : answer(hours(2)),
+  );
+  expect(await shown(OverTime, BY_PLAN)).toContain("pro [null,20]");
+});
+
+it.each([
+  ["Raw events", EXPIRED],
+  ["Files were archived", ARCHIVED],
+])("missing data does not pass for a quiet time: %s", async (reason, receipt) => {
+  node.query.mockReturnValue(answer([], receipt));
+  const text = await shown(Ranked, BY_PLAN);
+  expect(text).toContain(`Data is missing for this time ${reason}`);
+  expect(text).not.toContain("Shards are missing");
+});
