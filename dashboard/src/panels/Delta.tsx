@@ -1,5 +1,13 @@
 import { ArrowDown, ArrowRight, ArrowUp } from "lucide-react";
+import { createContext, useContext } from "react";
 import { change, UNKNOWN } from "../lib/format";
+
+/** Whether the panel's answers are partial, so that missing data would look like a change. */
+export const LacksData = createContext(false);
+
+export function NotCompared() {
+  return <span className="text-xs text-muted">not compared: some data is missing</span>;
+}
 
 interface DeltaProps {
   now: number | null | undefined;
@@ -18,7 +26,9 @@ interface DeltaProps {
  * in colour alone.
  */
 export function Delta({ now, before, comparedWith, isShare, good, isTerse }: DeltaProps) {
+  const lacksData = useContext(LacksData);
   if (comparedWith === null) return null;
+  if (lacksData) return isTerse ? null : <NotCompared />;
   const text = change(now, before, isShare);
   // What rounds to no change has no direction.
   const isSame = text === null || !/[1-9]/.test(text);

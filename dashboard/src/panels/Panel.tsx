@@ -1,5 +1,6 @@
 // The frame of every panel: title, figure and data quality. Missing, stale or estimated data is
 // reported here, so that no chart can omit it.
+
 import { conditionOf, type MetricQuery } from "@tallymesh/react";
 import { Link, useMatches } from "@tanstack/react-router";
 import { Clock3, FilterX } from "lucide-react";
@@ -8,6 +9,7 @@ import { type Result, staleSince } from "../api/answers/useAnswer";
 import { About, namesIn } from "../charts/incidents";
 import { clock } from "../lib/format";
 import { heldOf } from "../search/view";
+import { LacksData } from "./Delta";
 import { Receipt } from "./Receipt";
 import { isPartial, toldBy } from "./receiptText";
 
@@ -63,15 +65,17 @@ export function Panel(props: PanelProps) {
         </div>
         <div className="flex shrink-0 items-center gap-2">{actions}</div>
       </header>
-      {figure ? <div className="mb-2">{figure}</div> : null}
-      <div
-        aria-busy={isBusy}
-        className={`min-h-0 flex-1 transition-opacity ${isBusy ? "opacity-60" : ""}`}
-      >
-        <About.Provider value={asks ? [asks] : answers.flatMap(({ asked }) => namesIn(asked))}>
-          {children}
-        </About.Provider>
-      </div>
+      <LacksData.Provider value={isPartial(toldBy(answers))}>
+        {figure ? <div className="mb-2">{figure}</div> : null}
+        <div
+          aria-busy={isBusy}
+          className={`min-h-0 flex-1 transition-opacity ${isBusy ? "opacity-60" : ""}`}
+        >
+          <About.Provider value={asks ? [asks] : answers.flatMap(({ asked }) => namesIn(asked))}>
+            {children}
+          </About.Provider>
+        </div>
+      </LacksData.Provider>
       <Honesty
         title={title}
         answers={answers}

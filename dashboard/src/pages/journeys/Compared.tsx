@@ -1,10 +1,13 @@
+import { useContext } from "react";
 import type { FunnelGroup } from "../../api/journeys/funnel";
-import { Delta } from "../../panels/Delta";
+import { Delta, LacksData, NotCompared } from "../../panels/Delta";
 import { hasFew } from "./wording";
 
 interface ComparedProps {
   now: FunnelGroup | undefined;
   before: FunnelGroup | undefined;
+  /** Whether some events of the compared period are no longer kept. */
+  isExpired: boolean;
   comparedWith: string | null;
   good: "up" | "down" | undefined;
 }
@@ -13,8 +16,10 @@ interface ComparedProps {
  * Shows how a funnel has changed. Only people whose time window has ended count: the others would
  * make the present look bad.
  */
-export function Compared({ now, before, comparedWith, good }: ComparedProps) {
+export function Compared({ now, before, isExpired, comparedWith, good }: ComparedProps) {
+  const lacksData = useContext(LacksData) || isExpired;
   if (!now || !before || comparedWith === null) return null;
+  if (lacksData) return <NotCompared />;
   const [share, earlier] = [now.conversion_settled, before.conversion_settled];
   const isKnown = share !== null && earlier !== null;
   if (!isKnown && now.conversion !== null && before.conversion !== null) {

@@ -23,7 +23,7 @@ import { eventOf, type Shown } from "../boards/panels/pictureProps";
 import { ShareOverTime } from "../boards/panels/ShareOverTime";
 import { inWords, queryOf, titleOf } from "../boards/questions";
 import { Compared } from "./Compared";
-import { covered, earlierQuery, funnelQuery } from "./question";
+import { covered, earlierQuery, funnelQuery, isExpired } from "./question";
 
 /** Shows, per hour or day, how many people began and how many of them finished. */
 export default function FunnelPanel(props: Shown & { of: Asked }) {
@@ -66,7 +66,10 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
   const stepMs = STEP_MS[step] ?? 3_600_000;
   const [begun, done] = whole?.steps ?? [];
   const receipt = funnel.data && covered(funnel.data.receipt, panel.tz);
-  const column = (at: number) => points.map(({ people }) => people[at] ?? null);
+  const column = (at: number) =>
+    points.map(({ time, people }) =>
+      !people[0] && isExpired(funnel.data?.receipt, time) ? null : (people[at] ?? null),
+    );
   const series: Series[] = [
     {
       key: "whole",
@@ -111,6 +114,7 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
           ) : null}
           <Compared
             now={whole}
+            isExpired={isExpired(before.data?.receipt)}
             before={before.data?.data[0]}
             comparedWith={panel.comparedWith}
             good={shown.good ?? undefined}

@@ -21,6 +21,7 @@ import {
   earlierQuery,
   excludedIn,
   funnelQuery,
+  isExpired,
   type Journey,
   proposedSteps,
   WINDOW_DEFAULT,
@@ -249,6 +250,7 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
               </span>
               <Compared
                 now={whole}
+                isExpired={isExpired(earlier.data?.receipt)}
                 before={before}
                 comparedWith={comparedWith(journey.compare)}
                 good="up"
@@ -280,7 +282,7 @@ function Funnel({ journey, names, isKnown, tz, set }: FunnelProps) {
               group={whole}
               asked={answer.asked}
               isEstimate={estimate !== undefined}
-              before={before}
+              before={isExpired(earlier.data?.receipt) ? undefined : before}
               comparedWith={comparedWith(journey.compare)}
               picked={
                 journey.at && journey.state ? { at: journey.at, state: journey.state } : undefined

@@ -4,7 +4,7 @@ import { number, percent } from "../../lib/format";
 import { wallClock } from "../../lib/zone";
 import { Panel } from "../../panels/Panel";
 import { Failed, NoEventsYet, Skeleton } from "../../panels/states";
-import { covered, type Journey, retentionQuery } from "./question";
+import { covered, isExpired, type Journey, retentionQuery } from "./question";
 
 const field = "rounded-md border border-line bg-surface px-2.5 py-1.5";
 
@@ -86,7 +86,11 @@ export function Retention({ journey, names, tz, onChange }: RetentionProps) {
                     <td className="py-1.5 text-left">
                       {wallClock(Date.parse(cohort.from), tz).slice(0, 10)}
                     </td>
-                    <td className="px-2">{number(cohort.people)}</td>
+                    <td className="px-2">
+                      {!cohort.people && isExpired(answer.data.receipt, cohort.from)
+                        ? "not kept"
+                        : number(cohort.people)}
+                    </td>
                     {[cohort.same_period, ...cohort.periods].map((cell, i) => (
                       <td
                         // biome-ignore lint/suspicious/noArrayIndexKey: a period is its place

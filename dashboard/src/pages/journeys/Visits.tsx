@@ -3,7 +3,7 @@ import { Picker } from "../../components/Picker";
 import { number, percent, shownName } from "../../lib/format";
 import { Panel } from "../../panels/Panel";
 import { Failed, NoEventsYet, Skeleton } from "../../panels/states";
-import { covered, type Journey, sessionsQuery, spokenTime } from "./question";
+import { covered, isExpired, type Journey, sessionsQuery, spokenTime } from "./question";
 
 const BY = ["source", "device_type", "country_code", "referrer", "page"];
 
@@ -64,7 +64,11 @@ export function Visits({ journey, names, tz, onChange }: VisitsProps) {
           <Skeleton height="h-56" />
         ) : !all ? (
           names.length ? (
-            <p className="py-10 text-center text-muted">Nobody came in this time.</p>
+            <p className="py-10 text-center text-muted">
+              {isExpired(whole.data.receipt)
+                ? "No visits are kept for this time."
+                : "Nobody came in this time."}
+            </p>
           ) : (
             <NoEventsYet event="page_view" />
           )

@@ -132,6 +132,10 @@ export function earlierQuery(asked: string, compare: string, receipt: JourneyRec
   return params.toString();
 }
 
+/** Whether events at `time` may no longer be kept; by default, at the start of the range. */
+export const isExpired = (receipt: JourneyReceipt | undefined, time = receipt?.from): boolean =>
+  Date.parse(time ?? "") < Date.parse(receipt?.kept_since ?? "");
+
 /** Describes in one line what an answer covers, with any problems first. */
 export function covered(receipt: JourneyReceipt, tz: string): { text: string; isBad: boolean } {
   const { shards, kept_since: since, sampled, flagged_people: flagged } = receipt;

@@ -1,12 +1,19 @@
 // What panels show when some of their range is archived or no longer kept.
+
 import type { MetricQuery, Receipt, Row } from "@tallymesh/react";
 import { createElement, type FunctionComponent } from "react";
 import { prerender } from "react-dom/static";
 import { expect, it, vi } from "vitest";
+import FunnelPanel from "../../journeys/FunnelPanel";
 import { OverTime } from "./OverTime";
 import { Ranked } from "./Ranked";
 
-const node = vi.hoisted(() => ({ query: vi.fn() }));
+const node = vi.hoisted(() => ({ query: vi.fn(), funnel: vi.fn() }));
+vi.mock("../../../api/journeys/funnel", () => ({
+  HEAVY_MS: 0,
+  PEOPLE_MIN: 0,
+  useFunnel: node.funnel,
+}));
 vi.mock("../../../api/answers/useAnswer", () => ({
   useAnswer: (asked: MetricQuery) => ({ asked, data: node.query(asked) }),
   staleSince: () => null,
@@ -68,4 +75,23 @@ it.each([
   const text = await shown(Ranked, BY_PLAN);
   expect(text).toContain(`Data is missing for this time ${reason}`);
   expect(text).not.toContain("Shards are missing");
+});
+
+it.each([
+  [true, "+100.0 %"],
+  [false, "not compared"],
+])("only complete periods are compared: %s", async (complete, text) => {
+  const rows = hours(2).map((row) => ({ ...row, compare: { values: { count: 50 } } }));
+  node.query.mockReturnValue(answer(rows, { complete }));
+  expect(await shown(OverTime, { compare: "previous" })).toContain(text);
+});
+
+it("a funnel neither draws nor compares a time that is no longer kept", async () => {
+  const series = [0, 1].map((hour) => ({ time: at(hour), people: [0, 0] }));
+  const receipt = { ...answer([]).receipt, complete: false, kept_since: at(1) };
+  node.query.mockReturnValue(answer(hours(2)));
+  node.funnel.mockReturnValue({ data: { data: [{ steps: [], series }], receipt } });
+  const text = await shown(FunnelPanel, { compare: "previous" }, { of: { metric: "look" } });
+  expect(text).toContain("look [null,0]");
+  expect(text).toContain("not compared");
 });

@@ -8,7 +8,7 @@ import { Cell, Table } from "../../../components/Table";
 import { number, shareText, shownName } from "../../../lib/format";
 import { Panel } from "../../../panels/Panel";
 import { Failed, NoEventsYet, Skeleton } from "../../../panels/states";
-import { covered, type Journey, pathsQuery } from "../question";
+import { covered, isExpired, type Journey, pathsQuery } from "../question";
 import { columnOf, drawn, type Flow, flowsOf, type Picked } from "./flows";
 
 interface PathsProps {
@@ -74,7 +74,11 @@ export function Paths({ journey, names, tz, onChange }: PathsProps) {
           <Skeleton height="h-56" />
         ) : !answer.data.columns[0]?.length ? (
           names.length ? (
-            <p className="py-10 text-center text-muted">Nobody did that in this time.</p>
+            <p className="py-10 text-center text-muted">
+              {isExpired(answer.data.receipt)
+                ? "No such paths are kept for this time."
+                : "Nobody did that in this time."}
+            </p>
           ) : (
             <NoEventsYet event="page_view" />
           )
