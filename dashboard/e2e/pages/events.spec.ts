@@ -144,7 +144,12 @@ test("Ctrl K finds a person, whose new events appear above what is being read", 
   await page.getByPlaceholder("or type a user id").fill("ada-7");
   await page.keyboard.press("Enter");
   await expect(page.getByRole("heading", { name: "What ada-7 did" })).toBeVisible();
+  // A refusal, unlike a server error, is not retried.
+  const json = { title: "no", status: 400, code: "invalid_query", detail: "cannot be read" };
+  await page.route(/cursor=/, (route) => route.fulfill({ status: 400, json }), { times: 1 });
   await page.getByRole("button", { name: "Show older ones" }).click();
+  await expect(page.getByText(json.detail)).toBeVisible();
+  await page.getByRole("button", { name: "Try again" }).click();
   await expect(listed(page)).toHaveCount(60);
   await listed(page).last().locator("summary").click();
 

@@ -9,6 +9,7 @@ vi.mock("../../api/events/useNewEvents", async (original) => ({
   ...(await original<object>()),
   useNewEvents: () => ({ events: [] }),
 }));
+vi.mock("../../search/useView", () => ({ useView: () => ({}) }));
 vi.mock("../../panels/Panel", () => ({
   Panel: ({ hint, children }: Record<string, unknown>) => [hint, children],
 }));
@@ -19,10 +20,15 @@ const event = {
   received: "2026-01-01T00:00:00Z",
 };
 
-function shown(question: Question, data: object[], cursor: string | null = null): string {
+function shown(
+  question: Question,
+  data: object[],
+  cursor: string | null = null,
+  receipt = {},
+): string {
   const client = new QueryClient();
   client.setQueryData(["events", eventsQuery(question, "UTC")], {
-    pages: [{ data, cursor, receipt: {} }],
+    pages: [{ data, cursor, receipt }],
     pageParams: [null],
   });
   const list = createElement(Events, { question, tz: "UTC", onChange: () => {} });
@@ -41,4 +47,9 @@ it("a search without matches names its text", () => {
 it("a weighted event says how many it counts as", () => {
   expect(shown({}, [{ ...event, weight: 10 }])).toContain("counts as 10 events");
   expect(shown({}, [event, { ...event, weight: 1 }])).not.toContain("counts as");
+});
+
+it("a person whose events have expired is not said to be unknown", () => {
+  const receipt = { from: "2025-01-01T00:00:00Z", kept_since: event.received };
+  expect(shown({ user: "ada" }, [], null, receipt)).toContain("events that are still kept");
 });

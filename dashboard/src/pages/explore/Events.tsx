@@ -8,7 +8,7 @@ import { LostNote } from "../../panels/LostNote";
 import { Panel } from "../../panels/Panel";
 import { Failed, Skeleton } from "../../panels/states";
 import { useView } from "../../search/useView";
-import { endsNow } from "../../search/view";
+import { endsNow, rangeMs } from "../../search/view";
 import { eventsQuery, metricOf, type Question } from "./question";
 
 type Change = { events?: true | undefined; search?: string | undefined; user?: string | undefined };
@@ -62,6 +62,8 @@ export function Events({
     live.events.filter((event) => !oldest || Date.parse(event.timestamp) >= Date.parse(oldest)),
   );
   const receipt = pages.at(-1)?.receipt;
+  const keptSince =
+    receipt?.kept_since && receipt.kept_since > receipt.from ? receipt.kept_since : null;
   const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
   const name = metricOf(question);
   return (
@@ -117,7 +119,11 @@ export function Events({
       ) : (
         <>
           {shown.length === 0 && !list.hasNextPage ? (
-            question.user && !question.search ? (
+            keptSince ? (
+              <p className="py-4 text-muted">
+                None were found among the events that are still kept.
+              </p>
+            ) : question.user && !question.search ? (
               <NobodyHere user={question.user} question={question} />
             ) : (
               <p className="py-4 break-words text-muted">
@@ -132,7 +138,9 @@ export function Events({
               <Event key={name} event={event} tz={tz} onUser={(user) => onChange({ user })} />
             ))}
           </ol>
-          {list.hasNextPage ? (
+          {list.isFetchNextPageError && !list.isFetching ? (
+            <Failed error={list.error} onRetry={() => void list.fetchNextPage()} />
+          ) : list.hasNextPage ? (
             <button
               type="button"
               className={`${button} mt-3`}
@@ -145,10 +153,9 @@ export function Events({
             </button>
           ) : null}
           <LostNote lost={receipt?.lost} tz={tz} />
-          {receipt?.kept_since && receipt.kept_since > receipt.from ? (
+          {keptSince ? (
             <p className="mt-2 text-xs text-warn">
-              Of events that arrived before {moment(Date.parse(receipt.kept_since), tz)} not all are
-              kept
+              Events that arrived before {moment(Date.parse(keptSince), tz)} may no longer be kept.
             </p>
           ) : null}
         </>
@@ -168,7 +175,7 @@ function NobodyHere({ user, question }: { user: string; question: Question }) {
         Nobody was called “{user}” in this time. People are found by the <code>user_id</code> or{" "}
         <code>anonymous_id</code> that your events say, letter by letter.
       </p>
-      {question.range === LONGER ? null : (
+      {endsNow(question) && rangeMs(question) >= rangeMs({ range: LONGER }) ? null : (
         <button
           type="button"
           className="rounded-md border border-line px-3 py-1.5 text-ink hover:bg-raised"
