@@ -126,3 +126,10 @@ test("a link shows one dashboard to whoever has it, live, until it is ended", as
     await node.remove();
   }
 });
+
+test("a PromQL panel shows the warnings of its answer", async ({ page, untouched }) => {
+  const data = { title: "Typo", panels: [{ id: "a", kind: "promql", promql: "rate(typo[5m])" }] };
+  await expect(await page.request.put(`${untouched.url}/v1/dashboards/typo`, { data })).toBeOK();
+  await page.goto(`${untouched.url}/dashboards/typo`);
+  await expect(page.getByRole("note")).toContainText("no event named typo");
+});

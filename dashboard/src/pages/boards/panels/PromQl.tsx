@@ -18,6 +18,7 @@ const POLL_MS = 15_000;
 const SERIES_MAX = 12;
 
 const matrixSchema = z.object({
+  warnings: z.array(z.string()).optional(),
   data: z.object({
     result: z.array(
       z.object({
@@ -135,6 +136,11 @@ export default function PromQl({
       tz={tz}
       metric={metricOf(shown.promql ?? "")}
       actions={actions}
+      figure={answer.data?.warnings?.map((warning) => (
+        <p key={warning} role="note" className="text-xs break-words text-warn">
+          {warning.replaceAll("`", "")}
+        </p>
+      ))}
     >
       {answer.isError && !answer.data ? (
         <Failed error={answer.error} onRetry={() => void answer.refetch()} />
@@ -143,7 +149,7 @@ export default function PromQl({
       ) : !answer.data ? (
         <Skeleton height="h-full" />
       ) : series.length === 0 ? (
-        <p className="py-10 text-center text-muted">Nothing of that was counted in this time.</p>
+        <p className="py-10 text-center text-muted">There are no values for this time.</p>
       ) : (
         <Chart
           summary={titleOf(shown)}
