@@ -8,6 +8,7 @@ import {
   percentTick,
   plusMinus,
   short,
+  tick,
   UNKNOWN,
 } from "./format";
 
@@ -80,4 +81,9 @@ describe("moments", () => {
       "Sun, 24 Dec 2023, 00:00",
     );
   });
+});
+
+it("an axis over years names them", () => {
+  const over = (days: number) => tick(Date.UTC(2025, 2, 9), "UTC", days * 86_400_000);
+  expect([over(90), over(900)]).toEqual(["9 Mar", "Mar 2025"]);
 });

@@ -94,12 +94,14 @@ function formatter(tz: string, options: Intl.DateTimeFormatOptions): Intl.DateTi
   return known;
 }
 
-/** A tick on a time axis: the hour within two days, else the day. */
+/** A tick on a time axis: the hour within two days, the month beyond a year, else the day. */
 export function tick(ms: number, tz: string, spanMs: number): string {
   const options: Intl.DateTimeFormatOptions =
     spanMs <= 2 * 86_400_000
       ? { hour: "2-digit", minute: "2-digit" }
-      : { day: "numeric", month: "short" };
+      : spanMs <= 366 * 86_400_000
+        ? { day: "numeric", month: "short" }
+        : { month: "short", year: "numeric" };
   return formatter(tz, options).format(ms);
 }
 

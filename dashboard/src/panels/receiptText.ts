@@ -81,6 +81,7 @@ export function line(told: Told[]): string {
     ...(lostOf(told).length > 0 ? ["data was lost"] : []),
     `${answered} of ${count(asked, "shard")}`,
     ...rounded,
+    ...(told.some((t) => t.receipt.rounded) ? ["range rounded"] : []),
   ];
   const age = largest(told, (r) => r.cache_age_ms ?? 0);
   if (age >= OLD_MS) parts.push(`as of ${millis(age)} ago`);

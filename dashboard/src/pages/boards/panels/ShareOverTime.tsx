@@ -19,6 +19,7 @@ import {
   rowsFor,
   STEP_MS,
   stepFor,
+  stepName,
   zoomOf,
 } from "../../../search/view";
 import { addsUp } from "../../explore/question";
@@ -44,7 +45,7 @@ const STEP_SAID: Record<string, string> = {
   "1h": `per hour (per minute up to ${FINE_DAYS_MAX} days)`,
   "1d": `per day (per minute up to ${FINE_DAYS_MAX} days)`,
 };
-const BARS_SAID: Record<string, string> = { "1h": "per hour", "1d": "per day" };
+const PLAINLY_SAID: Record<string, string> = { "1h": "per hour", "1d": "per day" };
 
 const SHARE_NOTE = "The chart divides one count by another. These are the events of one of them.";
 
@@ -76,6 +77,8 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
   const [part, whole] = shownTogether.state === "partial" ? [] : shownTogether.answers;
   const times = timesOf(whole);
   const stepMs = widthOf(times, whole?.receipt, STEP_MS[step]);
+  // Where finer windows are no longer kept, the node answers with wider steps.
+  const drawnStep = times.length > 1 ? stepName(stepMs) : step;
   const course = COURSES.find(({ from }) => times.length >= from);
   const rates = (isBefore: boolean) => {
     const wholes = columnAt(times, whole, wholeName, isBefore);
@@ -130,13 +133,19 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
       ? [
           {
             key: "rate",
-            label: "Each minute",
+            label: drawnStep === "1m" ? "Each minute" : "Each step",
             values: now.steps,
             color,
             kind: "line",
             isNoise: true,
           },
-          { key: "course", label: course?.label ?? "", values: now.course, color, kind: "line" },
+          {
+            key: "course",
+            label: drawnStep === "1m" ? (course?.label ?? "") : `Average of ${course?.width} steps`,
+            values: now.course,
+            color,
+            kind: "line",
+          },
         ]
       : [{ key: "rate", label: name, values: now.steps, color, kind: "line" }];
   if (before && panel.comparedWith && !isBars) {
@@ -169,7 +178,7 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
   return (
     <Panel
       title={name}
-      hint={`${inWords(asked)} as a share of ${inWords(of)}, ${(isBars ? BARS_SAID : STEP_SAID)[step] ?? `per ${step}`}`}
+      hint={`${inWords(asked)} as a share of ${inWords(of)}, ${(isBars || drawnStep !== step ? PLAINLY_SAID : STEP_SAID)[drawnStep] ?? `per ${drawnStep}`}`}
       answers={[...results, ...(isSum ? [] : ofRange)]}
       withoutFilters={panel.withoutFilters}
       tz={panel.tz}

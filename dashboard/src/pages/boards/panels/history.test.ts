@@ -7,6 +7,7 @@ import { expect, it, vi } from "vitest";
 import FunnelPanel from "../../journeys/FunnelPanel";
 import { OverTime } from "./OverTime";
 import { Ranked } from "./Ranked";
+import { ShareOverTime } from "./ShareOverTime";
 
 const node = vi.hoisted(() => ({ query: vi.fn(), funnel: vi.fn() }));
 vi.mock("../../../api/journeys/funnel", () => ({
@@ -94,4 +95,11 @@ it("a funnel neither draws nor compares a time that is no longer kept", async ()
   const text = await shown(FunnelPanel, { compare: "previous" }, { of: { metric: "look" } });
   expect(text).toContain("look [null,0]");
   expect(text).toContain("not compared");
+});
+
+it("a panel says so when hours stand in for expired minutes", async () => {
+  node.query.mockReturnValue(answer(hours(300), { rounded: true }));
+  const text = await shown(ShareOverTime, {}, { of: { metric: "*" } });
+  expect(text).toMatch(/per hour.*Average of 15 steps.*range rounded/);
+  expect(text).not.toContain("minute");
 });
