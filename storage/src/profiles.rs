@@ -75,6 +75,11 @@ impl ProfileStore {
         self.people.get(tenant)?.get(&person).filter(|profile| !profile.is_mark())
     }
 
+    /// Whether values were removed that the saved files may still have.
+    pub fn has_unsaved_removals(&self) -> bool {
+        self.removals > self.written_removals
+    }
+
     /// Advances the time, which removes emptied profiles that were kept long enough.
     #[inline]
     pub fn advance(&mut self, now_ms: i64) {

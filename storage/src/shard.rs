@@ -310,6 +310,11 @@ impl ShardState {
         self.profiles.get(tenant, person)
     }
 
+    /// Whether the last snapshot may have values of profiles that were removed since.
+    pub fn has_unsaved_profile_removals(&self) -> bool {
+        self.profiles.has_unsaved_removals()
+    }
+
     pub fn stats(&self) -> ShardStats {
         ShardStats {
             applied_index: self.applied_index,

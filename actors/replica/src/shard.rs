@@ -148,11 +148,13 @@ impl Shard {
         self.latest(&self.stats, ShardState::stats)
     }
 
-    /// Whether some counted events are not in a snapshot yet. Also true while an entry is being
-    /// applied.
-    pub fn has_unsaved_events(&self) -> bool {
+    /// Whether some counted events, or removals from profiles, are not in a snapshot yet. Also true
+    /// while an entry is being applied.
+    pub fn has_unsaved_changes(&self) -> bool {
         let saved = self.parts.snapshots.gauges().events;
-        self.parts.state.try_read().is_none_or(|applied| applied.state.counters().events > saved)
+        self.parts.state.try_read().is_none_or(|applied| {
+            applied.state.counters().events > saved || applied.state.has_unsaved_profile_removals()
+        })
     }
 
     /// Whether a new snapshot would free disk space, because the newest one still refers to files

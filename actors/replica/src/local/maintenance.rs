@@ -174,7 +174,7 @@ impl Maintenance {
                 shard: shard.parts.id,
                 live_bytes,
                 is_behind: status.applied_index > status.snapshot_index,
-                has_unsaved_events: has_room && shard.has_unsaved_events(),
+                has_unsaved_changes: has_room && shard.has_unsaved_changes(),
                 is_due: has_room && (is_owed || shard.makes_room() || shard.has_replaced_files()),
                 is_deferred: shard.parts.snapshots.is_deferred(),
                 snapshot_index: status.snapshot_index,

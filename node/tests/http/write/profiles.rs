@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use reqwest::Method;
 use reqwest::header::ORIGIN;
 use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
 
-use crate::http::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, ForwardClock, TestNode, answer, in_time};
 
 async fn put(node: &TestNode, user: &str, properties: Value) -> (u16, u64, u64, usize) {
     node.put_json(&format!("/v1/profiles/{user}"), &json!({ "properties": properties }))
@@ -233,4 +234,17 @@ async fn a_table_is_loaded_again_each_night_and_changes_what_changed() {
         (known(&node, "7").await, known(&node, "11999").await),
         (json!({"plan": "pro"}), json!({"plan": "free"}))
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_profile_leads_to_a_snapshot_although_no_events_arrive() {
+    const SAVED: &str = "tallymesh_shard_snapshot_index";
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node = TestNode::start_on(machine, |_| {}).await;
+    assert_eq!(put(&node, "ada", json!({"city": "London"})).await, (200, 1, 0, 0));
+    node.save().await;
+    let before = node.metric(SAVED).await;
+    assert!(answer(node.request(Method::DELETE, "/v1/profiles/ada")).await.is_ok());
+    clock.advance_during(2_000, node.until(SAVED, |index| index > before)).await;
 }

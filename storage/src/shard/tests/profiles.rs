@@ -192,6 +192,7 @@ fn removed_profiles_are_in_no_file_after_the_next_snapshot() {
             .expect("applies");
         let saved = state.save_plan().write(&files, b"").expect("saves");
         state.mark_saved(&saved);
+        assert!(!state.has_unsaved_profile_removals(), "no further snapshot is due");
     };
     change_and_save(1, said("city", Some("Sevastopol"), WHEN_APPLIED));
     change_and_save(1, said("plan", Some("enterprise"), WHEN_APPLIED));

@@ -22,7 +22,7 @@ const ONE_SHARD_SHARE: u64 = 4;
 const ALL_SHARDS_EIGHTHS: u64 = 3;
 
 /// Maximum time until new events are in a snapshot, however few they are. Events that are only in
-/// the log have to be replayed at the next start.
+/// the log have to be replayed at the next start. Removed values of profiles stay in files as long.
 const UNSAVED_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Shortest and longest time between two checks of the log.
@@ -70,8 +70,8 @@ pub struct LogUsage {
     pub live_bytes: u64,
     /// Whether there are entries that the last snapshot does not include.
     pub is_behind: bool,
-    /// Whether there are events that the last snapshot does not include.
-    pub has_unsaved_events: bool,
+    /// Whether there are events, or removals from profiles, that the last snapshot does not include.
+    pub has_unsaved_changes: bool,
     /// Whether a snapshot is due however short the log is: the last one was postponed, or refers
     /// to files that are no longer needed.
     pub is_due: bool,
@@ -89,7 +89,7 @@ pub struct SnapshotScheduler {
     /// Requested snapshots: the time of the request, and the index of the last snapshot at that
     /// time.
     requested: BTreeMap<ShardId, (Duration, u64)>,
-    /// Shards with events that are in no snapshot: since when, and the index of the last snapshot
+    /// Shards with changes that are in no snapshot: since when, and the index of the last snapshot
     /// at that time.
     unsaved: BTreeMap<ShardId, (Duration, u64)>,
 }
@@ -127,9 +127,9 @@ impl SnapshotScheduler {
         self.unsaved.retain(|shard, (_, index)| {
             usages
                 .iter()
-                .any(|h| h.shard == *shard && h.has_unsaved_events && h.snapshot_index == *index)
+                .any(|h| h.shard == *shard && h.has_unsaved_changes && h.snapshot_index == *index)
         });
-        for usage in usages.iter().filter(|h| h.has_unsaved_events) {
+        for usage in usages.iter().filter(|h| h.has_unsaved_changes) {
             self.unsaved.entry(usage.shard).or_insert((now, usage.snapshot_index));
         }
         let is_old = |shard: &ShardId| {
@@ -176,7 +176,7 @@ mod tests {
             shard: ShardId(shard),
             live_bytes,
             is_behind: live_bytes > 0,
-            has_unsaved_events: false,
+            has_unsaved_changes: false,
             is_due: false,
             is_deferred: false,
             snapshot_index: 0,
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn a_few_events_are_saved_once_they_are_old() {
         let mut scheduler = SnapshotScheduler::new(MAX);
-        let mut few = LogUsage { has_unsaved_events: true, ..usage(0, 1, false) };
+        let mut few = LogUsage { has_unsaved_changes: true, ..usage(0, 1, false) };
         let age = UNSAVED_AGE_MAX.as_secs();
         assert!(
             scheduler.plan(at(10), 1, &[few]).is_empty()
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(scheduler.plan(at(age + 10), 1, &[few]), [ShardId(0)]);
         few.snapshot_index = 7;
         assert!(scheduler.plan(at(age + 11), 1, &[few]).is_empty(), "what came meanwhile is young");
-        few.has_unsaved_events = false;
+        few.has_unsaved_changes = false;
         assert!(
             scheduler.plan(at(3 * age), 1, &[few]).is_empty(),
             "ticks alone are worth no snapshot"
