@@ -53,6 +53,9 @@ impl Backups {
         if !manifest.pieces().all(|piece| there.contains_key(&piece.0)) {
             return Err(format!("the newest one, {newest}, lacks pieces"));
         }
+        if manifest.missing().next().is_some() {
+            return Err(format!("the newest one, {newest}, lacks files of history"));
+        }
         record::confirm(&self.router, &self.node, began_ms, None).await?;
         let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
         match vault.prune(keep, newest, &losses).await {

@@ -181,6 +181,10 @@ async fn a_request_makes_room_in_a_full_place_if_its_newest_backup_is_whole() {
     }
 
     let mut newest = vault.read(&all[2]).await.expect("reads");
+    newest.shards[0].missing.push("lost".to_owned());
+    vault.write(&newest).await.expect("writes");
+    let told = backups.make_room(&order(Some(1)), 4_000, full.clone()).await;
+    assert!(told.ends_with("lacks files of history"), "{told}");
     vault.remove_piece(&newest.metadata[0].0).await.expect("removes");
     let told = backups.make_room(&order(Some(1)), 4_000, full.clone()).await;
     assert!(told.ends_with("lacks pieces"), "{told}");
