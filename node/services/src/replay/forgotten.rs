@@ -126,7 +126,7 @@ pub fn warnings(state: &MetaState) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tallymesh_protocol::query::events::ShardEventsQuery;
 
     use super::super::order::{EventDeletion, PASS_EVENTS, ShardProgress, Stage, UnreadableFile};
@@ -138,7 +138,7 @@ mod tests {
     }
 
     /// A request that began at the time `number`.
-    fn request(number: u64, people: &[u64]) -> Order {
+    pub(in crate::replay) fn request(number: u64, people: &[u64]) -> Order {
         let back = EventDeletion {
             which: ShardEventsQuery::all("default"),
             arrived_by_ms: None,
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!((order.ended_ms, order.taken()), (Some(500), PASS_EVENTS + 8));
     }
 
-    fn wait(order: &mut Order, shard: u16, file: &str) {
+    pub(in crate::replay) fn wait(order: &mut Order, shard: u16, file: &str) {
         let unread = UnreadableFile { file: file.to_owned(), why: String::new(), is_raw: true };
         order.wait(ShardId(shard), &unread, 0);
     }
@@ -199,6 +199,11 @@ mod tests {
         assert!(order.wait_message().is_some_and(|message| message.contains("3 files")));
         wait(&mut order, 1, "b");
         assert_eq!(passing(&order), [false, true]);
+
+        order.note_partial_pass(1, Some(PartialPass { taken: 0, skipped: 2 }), 0);
+        report(&mut order, 1, Stage::Ready, 1);
+        wait(&mut order, 0, "c");
+        assert_eq!(passing(&order), [false, true], "its files are back");
     }
 
     #[test]
@@ -207,7 +212,7 @@ mod tests {
         wait(&mut order, 1, "a");
         report(&mut order, 1, Stage::Done, 0);
         wait(&mut order, 1, "a");
-        assert!(order.needs_reading(0));
+        assert!(order.needs_reading(0) && order.waits.is_none());
     }
 
     #[test]

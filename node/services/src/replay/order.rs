@@ -229,8 +229,9 @@ impl Order {
                 share.taken = share.taken.max(before.taken);
             }
         }
-        if share.stage > Stage::Reading {
-            self.partial_passes.entry(shard).and_modify(|skipped| *skipped = 0);
+        // Its files are back. If another shard has to wait now, this one can delete the rest.
+        if share.stage > Stage::Reading && self.partial_passes.get(&shard) > Some(&0) {
+            self.partial_passes.remove(&shard);
         }
         self.shards.insert(shard, share);
     }

@@ -59,8 +59,9 @@ impl Order {
 
     /// Whether a shard should read its events now. While another waits, that would be in vain.
     pub(super) fn needs_reading(&self, shard: u16) -> bool {
-        self.stage(shard) == Stage::Reading
-            && self.waits.as_ref().is_none_or(|waits| waits.shard == shard)
+        let allows =
+            |waits: &FileWait| waits.shard == shard || self.stage(waits.shard) == Stage::Done;
+        self.stage(shard) == Stage::Reading && self.waits.as_ref().is_none_or(allows)
     }
 
     /// Whether a shard should delete the events that it can read. Other deletions cannot be done in

@@ -32,6 +32,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::frequent_keys::SentKeys;
+use self::partial::Cooldowns;
 use super::days;
 use super::files::{FilesSeen, files_of};
 use super::holders::HoldersSeen;
@@ -63,6 +64,7 @@ pub struct Replays {
     ids: Arc<IdGenerator>,
     files: FilesSeen,
     holders: HoldersSeen,
+    cooldowns: Cooldowns,
 }
 
 impl From<Problem> for ReplayError {
@@ -74,7 +76,7 @@ impl From<Problem> for ReplayError {
 impl Replays {
     pub fn new(router: ShardRouter, history: Arc<History>, ids: Arc<IdGenerator>) -> Arc<Self> {
         let (files, holders) = (FilesSeen::default(), HoldersSeen::default());
-        Arc::new(Self { router, history, ids, files, holders })
+        Arc::new(Self { router, history, ids, files, holders, cooldowns: Cooldowns::default() })
     }
 
     /// Carries out orders, and surveys new metrics, until the node stops.
@@ -129,11 +131,15 @@ impl Replays {
             return true;
         };
         if order.is_paused(self.router.clock().wall_ms()) {
-            return self.pass_partially(running, &led).await;
+            self.pass_partially(running, &led).await;
+            return true;
         }
-        // With many orders that wait, the next one may never be paused.
-        let has_passed = self.pass_partially(std::slice::from_ref(next), &led).await;
-        self.advance(tenant, order, led).await && has_passed
+        // With many orders that wait, the next one may never be paused. But those that can end
+        // are not held up.
+        if running.iter().all(|(_, order)| order.waits.is_some()) {
+            self.pass_partially(std::slice::from_ref(next), &led).await;
+        }
+        self.advance(tenant, order, led).await
     }
 
     /// Takes an order one stage further. Returns `false` after a failure that may be temporary.

@@ -37,7 +37,7 @@ async fn events_of_both(node: &TestNode, from_ms: i64) -> [usize; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn readable_events_go_at_once_and_the_request_ends_only_with_the_rest() {
     let [lake, away] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    let mut node = TestNode::start_with(|config| {
+    let node = TestNode::start_with(|config| {
         config.cluster.shards = 2;
         (config.lake.url, config.lake.raw) = (lake.path().display().to_string(), ByteSize(0));
     })
@@ -45,8 +45,8 @@ async fn readable_events_go_at_once_and_the_request_ends_only_with_the_rest() {
     let now_ms = node.node().app().now_ms();
     let (old_ms, recent_ms) = (now_ms - 5 * DAY_MS, now_ms - DAY_MS);
     send_at(&node, old_ms).await;
-    // After the snapshot of a restart, events are moved to files.
-    node.restart_with(|_| {}).await;
+    // Events are moved to files after a snapshot.
+    node.save().await;
     until(&node, "/v1/cluster", |cluster| {
         let shards = cluster["shards"].as_array().into_iter().flatten();
         let stored = shards.filter_map(|shard| shard["tiers"]["cold"]["raw"]["events"].as_u64());
