@@ -17,7 +17,8 @@ const queries = new QueryClient({
       networkMode: "always",
       // A refusal will not change by asking again; a missing node may come back.
       retry: (failures, error) =>
-        !(error instanceof Problem && error.body.status < 500) && failures < RETRIES_MAX,
+        !(error instanceof Problem && (error.body.status < 500 || error.isLasting)) &&
+        failures < RETRIES_MAX,
     },
   },
 });

@@ -5,6 +5,12 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::limits::{ARCHIVED_RETRY_AFTER_MS, RETRY_AFTER_MS};
+
+/// The words by which an archived file is recognised. Only the text of its error comes through from
+/// older nodes and from the SQL engine.
+const WAS_ARCHIVED: &str = " was archived: bring it back with ";
+
 /// A machine-readable error code. Codes are a stable part of the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -296,6 +302,23 @@ impl Problem {
             retry_after_ms: None,
             names_from: None,
         }
+    }
+
+    /// The problem for data that cannot be read now, with a pause that suits the cause.
+    pub fn unreadable(detail: impl Into<String>) -> Self {
+        let problem = Self::new(ErrorCode::ShardUnavailable, detail);
+        let pause_ms = if problem.is_archived() { ARCHIVED_RETRY_AFTER_MS } else { RETRY_AFTER_MS };
+        problem.retry_after_ms(pause_ms)
+    }
+
+    /// Whether the cause is an archived file, so that no retry helps until somebody restores it.
+    pub fn is_archived(&self) -> bool {
+        self.code == ErrorCode::ShardUnavailable && self.detail.contains(WAS_ARCHIVED)
+    }
+
+    /// The text for people. It leaves out the title where that would blame a healthy shard.
+    pub fn message(&self) -> String {
+        if self.is_archived() { self.detail.clone() } else { self.to_string() }
     }
 
     /// Appends text to the detail that names things the request did not mention, such as other

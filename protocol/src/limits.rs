@@ -133,6 +133,8 @@ pub const QUERY_TIMEOUT_MS_MAX: u64 = 300_000;
 /// Default time that a client is asked to wait before it retries a refused request, in
 /// milliseconds.
 pub const RETRY_AFTER_MS: u64 = 1_000;
+/// The same if a file was archived. Even the fastest restore takes minutes.
+pub const ARCHIVED_RETRY_AFTER_MS: u64 = 300_000;
 /// Maximum number of queries in one `POST /v1/query`.
 pub const QUERIES_MAX: usize = 32;
 /// Maximum number of events in the answer of one shard. It is also the largest count that an answer

@@ -123,7 +123,9 @@ pub(super) fn no_leader(shard: ShardId) -> Problem {
 
 /// Whether a shard may answer a moment later, perhaps on another node.
 pub(super) fn is_unavailable<T>(answer: &Result<T, Problem>) -> bool {
-    answer.as_ref().is_err_and(|problem| problem.code == ErrorCode::ShardUnavailable)
+    answer
+        .as_ref()
+        .is_err_and(|problem| problem.code == ErrorCode::ShardUnavailable && !problem.is_archived())
 }
 
 /// Calls `ask` until the shard has a leader that answers, or `give_up` is reached. Unlike
@@ -167,6 +169,18 @@ mod tests {
         rounds.answers.extend([(LED, true), (MOVED, false)]);
         tokio::time::sleep(Duration::from_secs(2)).await;
         rounds.next_round(|_| leader_of_moved, |is_final| !is_final).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_archived_file_is_not_waited_for() {
+        for (why, waits) in
+            [("no leader", true), ("a was archived: bring it back with `aws`", false)]
+        {
+            let began = Instant::now();
+            let ask = || std::future::ready(Err::<(), _>(unavailable(why)));
+            assert!(retry_until_led(began + Duration::from_secs(5), ask).await.is_err());
+            assert_eq!(Instant::now() > began, waits, "{why}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

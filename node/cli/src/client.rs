@@ -170,7 +170,7 @@ pub fn finish(result: Result<(), CliError>) -> ExitCode {
 }
 
 fn describe(problem: &Problem) -> String {
-    let mut text = format!("{}: {}", problem.title, problem.detail);
+    let mut text = problem.message();
     if let Some(guess) =
         problem.did_you_mean.as_ref().filter(|g| !problem.detail.contains(g.as_str()))
     {

@@ -26,6 +26,7 @@ impl Failure {
 
 impl From<Problem> for Failure {
     fn from(problem: Problem) -> Self {
+        let message = problem.message();
         let guess = problem
             .did_you_mean
             .map(|guess| format!("; did you mean `{guess}`?"))
@@ -44,12 +45,7 @@ impl From<Problem> for Failure {
         };
         let retry_after_ms = (status == 503 && kind != "canceled")
             .then(|| problem.retry_after_ms.unwrap_or(RETRY_AFTER_MS));
-        Self {
-            status,
-            kind,
-            detail: format!("{}: {}{guess}", problem.title, problem.detail),
-            retry_after_ms,
-        }
+        Self { status, kind, detail: format!("{message}{guess}"), retry_after_ms }
     }
 }
 

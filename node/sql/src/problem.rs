@@ -129,7 +129,7 @@ fn plain_problem(text: &str) -> Problem {
     let has = |part: &str| text.contains(part);
     // If the footer of a file cannot be read, DataFusion keeps only the text of the node's problem.
     if let Some((_, why)) = text.split_once("Generic tables error: a shard cannot be reached: ") {
-        return Problem::new(ErrorCode::ShardUnavailable, why).retry_after_ms(1_000);
+        return Problem::unreadable(why);
     }
     // The last of these messages is returned for `copy` if the file name has no format extension.
     if has("not supported: ") || has("COPY not supported") || has("Format not explicitly set") {

@@ -381,13 +381,17 @@ pub struct Answer {
 }
 
 pub(crate) fn incomplete(asked: u32, answered: u32, failed: &[(ShardId, Problem)]) -> Problem {
+    let advice = if answered == 0 { "" } else { "; `partial=allow` answers from the others" };
+    // An archived file outlasts whatever else has failed.
+    if let Some((shard, problem)) = failed.iter().find(|(_, problem)| problem.is_archived()) {
+        return Problem::unreadable(format!("shard {shard}: {}{advice}", problem.detail));
+    }
     let timed_out = failed.iter().any(|(_, p)| p.code == ErrorCode::QueryTimeout);
     let code = if timed_out { ErrorCode::QueryTimeout } else { ErrorCode::ShardUnavailable };
     let why = failed
         .first()
         .map(|(shard, problem)| format!("; shard {shard}: {}", problem.detail))
         .unwrap_or_default();
-    let advice = if answered == 0 { "" } else { "; `partial=allow` answers from the others" };
     let retry_after_ms = failed.iter().filter_map(|(_, p)| p.retry_after_ms).max().unwrap_or(1_000);
     Problem::new(code, format!("{answered} of {asked} shards answered{why}{advice}"))
         .retry_after_ms(retry_after_ms)

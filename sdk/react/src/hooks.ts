@@ -27,6 +27,8 @@ const RECOVERY_MS = 30_000;
 const isRefusal = (error: unknown): error is Problem =>
   error instanceof Problem && error.body.status < 500 && error.body.status !== 429;
 
+const isLasting = (error: unknown) => error instanceof Problem && error.isLasting;
+
 const pauseAfter = (failures: number, error: Error): number => {
   const asked = error instanceof Problem ? error.body.retry_after_ms : undefined;
   return Math.min(asked ?? 1_000 * 2 ** failures, PAUSE_MAX_MS);
@@ -128,7 +130,7 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
       placeholderData: keepPreviousData,
       // The node may be on this machine, and so reachable even when the browser is offline.
       networkMode: "always",
-      retry: (failures, error) => !isRefusal(error) && failures < RETRIES_MAX,
+      retry: (failures, error) => !isRefusal(error) && !isLasting(error) && failures < RETRIES_MAX,
       retryDelay: pauseAfter,
       refetchInterval: ({ state: { error } }) => {
         if (isLive || (error && !mayBeAnsweredLater(error))) return false;

@@ -103,3 +103,13 @@ fn serialized_rows_are_reused_until_they_change() {
         "whoever has the old ones keeps them"
     );
 }
+
+#[test]
+fn an_archived_file_is_reported_before_passing_faults() {
+    let late = Problem::new(ErrorCode::QueryTimeout, "late");
+    let archived =
+        Problem::new(ErrorCode::ShardUnavailable, "a was archived: bring it back with `aws`");
+    let told = incomplete(2, 0, &[(ShardId(0), late), (ShardId(1), archived)]);
+    assert_eq!((told.status, told.retry_after_ms), (503, Some(300_000)));
+    assert_eq!(told.message(), "shard 1: a was archived: bring it back with `aws`");
+}

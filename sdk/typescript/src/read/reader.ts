@@ -136,7 +136,8 @@ export class Reader {
 
   /**
    * Calls `onAnswer` with the answer and every update, until the returned function is called.
-   * Permanent errors go to `onProblem`; transient ones are retried.
+   * Permanent errors go to `onProblem`; transient ones are retried. Lasting ones, such as an
+   * archived file, are both reported and retried.
    */
   watch(
     question: Question,
@@ -160,6 +161,7 @@ export class Reader {
         }
         setTimeout(begin, pauseMs);
         pauseMs = Math.min(2 * pauseMs, AGAIN_MAX_MS);
+        if (error instanceof Problem && error.isLasting) onProblem(error);
         return;
       }
       if (gone.signal.aborted) return;

@@ -1,5 +1,8 @@
 import { isProblem, type ProblemBody } from "./answer.js";
 
+/** The longest pause that is worth waiting out before an error is shown. */
+const WAIT_MAX_MS = 60_000;
+
 /** An error response from the node, with a human-readable message. */
 export class Problem extends Error {
   readonly body: ProblemBody;
@@ -7,6 +10,11 @@ export class Problem extends Error {
     super(body.detail ?? body.title);
     this.name = "Problem";
     this.body = body;
+  }
+
+  /** Whether the node expects the cause to last for minutes, as with an archived file. */
+  get isLasting(): boolean {
+    return (this.body.retry_after_ms ?? 0) > WAIT_MAX_MS;
   }
 }
 

@@ -44,6 +44,7 @@ pub enum LakeError {
     Timeout { place: String, seconds: u64 },
     #[error("{name} in {place} is damaged: it has a different checksum than the log says")]
     Damaged { place: String, name: String },
+    // `Problem::is_archived` relies on these words.
     #[error("{name} was archived: bring it back with `{restore}`")]
     Archived { name: String, restore: String },
     #[error("the history directory {path}: {source}")]

@@ -118,7 +118,8 @@ pub const fn of_problem(code: ErrorCode) -> &'static str {
         ErrorCode::ShardUnavailable => {
             "A shard does not respond, or cannot confirm a write. For a write: send the same \
              request again; events count only once. For a query: with `partial=allow`, the result \
-             covers the other shards and says so."
+             covers the other shards and says so. If `detail` names an archived file, restore that \
+             first."
         }
         ErrorCode::WriteNotVisible => {
             "The write that `token` belongs to is not visible on its shard yet, or the shard did \

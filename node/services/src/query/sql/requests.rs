@@ -119,13 +119,7 @@ async fn answer(sql: &Sql, request: Request<Incoming>) -> Result<Bytes, Problem>
             let found = lease.found.lock().await.get(table).cloned().ok_or_else(missing)?;
             let source = found.source_of(within).ok_or_else(missing)?;
             let read = sql.current.read(source, asked.from..asked.to).await;
-            read.map_err(|why| {
-                Problem::new(
-                    ErrorCode::ShardUnavailable,
-                    format!("a file cannot be read now: {why}"),
-                )
-                .retry_after_ms(1_000)
-            })
+            read.map_err(|why| Problem::unreadable(format!("a file cannot be read now: {why}")))
         }
         COUNT => {
             let asked: Count = parse(&body)?;

@@ -79,6 +79,7 @@ async fn an_archived_file_is_a_gap_until_it_is_restored() {
     let refused = get(&format!("{MINUTES}&partial=fail")).await;
     assert_eq!(refused.problem(), (503, "shard_unavailable"), "{refused:?}");
     assert!(refused.body["detail"].to_string().contains("restore-object"), "{refused:?}");
+    assert_eq!(refused.body["retry_after_ms"], 300_000, "{refused:?}");
 
     // An archived object is not lost. One that is gone is, of raw events as well as of windows.
     let found = audit(&running).await;
