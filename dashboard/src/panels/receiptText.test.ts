@@ -52,6 +52,13 @@ describe("the line under a panel", () => {
     ]);
   });
 
+  it("says since when data is kept", () => {
+    const one = told({ complete: false, kept_since: "2026-01-01T09:30:00Z" });
+    expect(sentences([one, one], "UTC", false).filter((s) => s.term === "Expired")).toEqual([
+      { term: "Expired", text: expect.stringContaining("09:30") },
+    ]);
+  });
+
   it("says that data was lost", () => {
     const { from, to } = told().receipt;
     const one = told({ complete: false, lost: { from, to } });

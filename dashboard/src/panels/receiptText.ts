@@ -153,6 +153,14 @@ export interface Said {
 /** What was asked, what was counted, how exact it is and how fresh. */
 export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   const { asked } = leastOf(told);
+  const keptSince = told
+    .flatMap(({ receipt }) => receipt.kept_since ?? [])
+    .sort()
+    .slice(-1);
+  const expired = keptSince.map((since) => ({
+    term: "Expired",
+    text: `The data for this is only kept since ${moment(Date.parse(since), tz)}.`,
+  }));
   const archived = gapsOf(told).map(({ from, to, restore, files }) => ({
     term: "Archived",
     text: `From ${moment(Date.parse(from), tz)} to ${moment(Date.parse(to), tz)}. To bring ${
@@ -185,6 +193,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   return [
     ...[...new Set(told.map((t) => question(t, tz)))].map((text) => ({ term: "Asked", text })),
     { term: "Counted", text: counted },
+    ...expired,
     ...archived,
     ...[...new Set(uncounted)].map((text) => ({ term: "Not counted", text })),
     ...[...new Set(lost)].map((text) => ({ term: "Lost", text })),

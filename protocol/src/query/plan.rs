@@ -40,9 +40,9 @@ pub struct QueryPlan {
     pub scan: ScanPlan,
     /// The coarsest grain that is read.
     pub grain: Grain,
-    /// Whether the range begins before the oldest stored windows, so that it cannot be covered
-    /// completely.
-    pub reaches_expired: bool,
+    /// The start of the oldest stored windows, if the range begins before it and so cannot be
+    /// covered completely.
+    pub kept_since_ms: Option<i64>,
 }
 
 impl QueryPlan {
@@ -81,7 +81,7 @@ pub fn plan_lead(
     let whole = plan(range, Step::Every(width), zone, retention, now_ms).ok()?;
     let is_longer =
         whole.starts.len() > current.starts.len() && whole.starts.ends_with(&current.starts);
-    Some(whole).filter(|whole| is_longer && !whole.reaches_expired)
+    Some(whole).filter(|whole| is_longer && whole.kept_since_ms.is_none())
 }
 
 /// Plans a query.
@@ -115,7 +115,7 @@ pub fn plan(
         starts: cut.starts,
         scan,
         grain,
-        reaches_expired: covered.from_ms < kept.day_from,
+        kept_since_ms: kept.start_after(covered.from_ms),
     })
 }
 
@@ -200,7 +200,7 @@ pub fn plan_windows(
         starts,
         scan: plan,
         grain,
-        reaches_expired: range.from_ms < kept.day_from,
+        kept_since_ms: kept.start_after(range.from_ms),
     })
 }
 
@@ -327,6 +327,11 @@ impl StoredFrom {
         let hour_from = from(retention.hour_ms, since.hour_ms, Grain::Day).max(day_from);
         let minute_from = from(retention.minute_ms, since.minute_ms, Grain::Hour).max(hour_from);
         Self { minute_from, hour_from, day_from, running_ms: Grain::Minute.floor(now_ms) }
+    }
+
+    /// The start of the oldest windows, if it is later than `from_ms`.
+    fn start_after(&self, from_ms: i64) -> Option<i64> {
+        (from_ms < self.day_from).then_some(self.day_from)
     }
 
     fn finest_at(&self, time_ms: i64) -> Grain {

@@ -5459,6 +5459,12 @@ export interface components {
             from: string;
             /** @description Width of the widest windows that were read. */
             grain: components["schemas"]["Grain"];
+            /**
+             * Format: date-time
+             * @description Time from which the data for this query is kept. Absent unless the range, or the compared
+             *     one, begins earlier and the result is incomplete for that reason.
+             */
+            kept_since?: string;
             late_open: components["schemas"]["LateOpen"] | null;
             /**
              * @description The time in which events may be missing, because data was lost for good

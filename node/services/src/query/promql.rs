@@ -245,7 +245,9 @@ async fn fetch(
             let reads_lost = run.lost(&prepared).is_some();
             notes.reads_lost |= reads_lost;
             if (gathered.is_cut() && !reads_lost)
-                || plan_windows(&distinct, retention_of(run, [&leaf]), now_ms)?.reaches_expired
+                || plan_windows(&distinct, retention_of(run, [&leaf]), now_ms)?
+                    .kept_since_ms
+                    .is_some()
             {
                 notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));
             }

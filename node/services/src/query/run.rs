@@ -1,6 +1,7 @@
 //! Runs a prepared query: asks all shards, merges their answers and lays out the rows.
 
 mod as_of;
+mod expiry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -267,11 +268,11 @@ impl Run {
 
     /// Answers a query that is not a formula.
     async fn answer_one_metric(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
-        let (current, fresh) = self.ask(prepared, &prepared.current).await?;
+        let (current, fresh) = self.ask_with_expiry(prepared, &prepared.current).await?;
         let (earlier, fresh) = match &prepared.earlier {
             None => (None, fresh),
             Some(range) => {
-                let (earlier, fresh_then) = self.ask(prepared, range).await?;
+                let (earlier, fresh_then) = self.ask_with_expiry(prepared, range).await?;
                 (Some(earlier), fresh.max(fresh_then))
             }
         };

@@ -76,6 +76,9 @@ async fn raw_events_go_before_minutes(has_store: bool) {
     assert_eq!(node.metric("tallymesh_shard_expired_events_total").await, 0.0);
     let page = node.get("/v1/events?metric=page_view&from=2026-01-01&to=2026-01-04").await.body;
     assert!(page["data"] == json!([]) && page["receipt"]["kept_since"].is_string(), "{page}");
+    let by_events = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-04&agg=users&exact=1";
+    let cut = node.get(by_events).await.body;
+    assert!(cut["receipt"]["kept_since"].is_string(), "{cut}");
     let by_minutes = "/v1/query?metric=page_view&from=2026-01-01&to=2026-01-02&step=5m&agg=events";
     let minutes = node.get(by_minutes).await;
     assert_eq!(minutes.body["data"][0]["values"]["events"], 5, "{minutes:?}");

@@ -82,6 +82,11 @@ pub struct Receipt {
     #[schema(nullable = false)]
     pub compared: Option<Covered>,
     pub shards: ShardsAnswered,
+    /// Time from which the data for this query is kept. Absent unless the range, or the compared
+    /// one, begins earlier and the result is incomplete for that reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, format = DateTime)]
+    pub kept_since: Option<String>,
     /// Times whose files were moved to an archive and could not be read, oldest first, in at most
     /// 64 entries (4 in a header). Steps that they touch have no values. A result without `step`
     /// counts everything else. Absent if there are none.
@@ -253,6 +258,7 @@ impl Receipt {
         let uncounted: BTreeSet<_> = self.uncounted.into_iter().chain(second.uncounted).collect();
         Self {
             uncounted: uncounted.into_iter().collect(),
+            kept_since: self.kept_since.max(second.kept_since),
             lost: self.lost.or(second.lost),
             complete: self.complete && second.complete,
             lacks_only_gaps: false,

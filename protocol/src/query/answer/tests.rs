@@ -24,6 +24,7 @@ fn receipt(
         other_share: 0.0,
         sources: vec!["hot".to_owned()],
         grain: "1m".to_owned(),
+        kept_since: None,
         archived: Vec::new(),
         uncounted: Vec::new(),
         lost: None,

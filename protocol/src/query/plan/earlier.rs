@@ -78,7 +78,7 @@ pub fn plan_earlier(
         starts: vec![range.from_ms],
         scan: ScanPlan::default(),
         grain: Grain::Minute,
-        reaches_expired: range.from_ms < kept.day_from,
+        kept_since_ms: kept.start_after(range.from_ms),
     };
     match current.step {
         None if range.from_ms < range.to_ms => plan.scan = scan(range, &[range.from_ms]),

@@ -51,7 +51,10 @@ fn a_range_is_read_at_the_coarsest_grains_that_tile_it() {
         ("2026-01-04T01:00:00Z", Grain::Minute),
     ];
     assert_eq!(shown, expected.map(|(t, g)| (t.to_owned(), g)));
-    assert_eq!((plan.grain, plan.scan.buckets, plan.reaches_expired), (Grain::Day, 1, false));
+    assert_eq!(
+        (plan.grain, plan.scan.buckets, plan.kept_since_ms.is_some()),
+        (Grain::Day, 1, false)
+    );
 }
 
 #[test]
@@ -176,7 +179,7 @@ fn edges_are_rounded_to_the_nearest_stored_window() {
     let now = ms("2026-01-20T12:30:40Z");
     let covered = |from, to| {
         plan(range(from, to), Step::None, &Zone::utc(), SHORT, now)
-            .map(|p| (p.range, p.rounded, p.reaches_expired))
+            .map(|p| (p.range, p.rounded, p.kept_since_ms.is_some()))
     };
     for (from, to, expected, rounded) in [
         (
@@ -524,7 +527,7 @@ fn data_deleted_before_the_retention_was_raised_is_not_planned() {
         (ErrorCode::GrainUnavailable, Some("1h"))
     );
     let hours = ask(Step::None, yesterday.0, yesterday.1).expect("hours are there");
-    assert_eq!((hours.grain, hours.reaches_expired), (Grain::Hour, false));
+    assert_eq!((hours.grain, hours.kept_since_ms.is_some()), (Grain::Hour, false));
     assert!(
         ask(Step::Every(StepWidth::FiveMinutes), "2026-01-20T11:00:00Z", "2026-01-20T12:00:00Z")
             .is_ok(),
@@ -533,6 +536,6 @@ fn data_deleted_before_the_retention_was_raised_is_not_planned() {
     let days = Retention { whole_since: WholeSince { day_ms: Some(now), ..whole_since }, ..raised };
     assert!(
         plan(range(yesterday.0, yesterday.1), Step::None, &Zone::utc(), days, now)
-            .is_ok_and(|plan| plan.reaches_expired)
+            .is_ok_and(|plan| plan.kept_since_ms.is_some())
     );
 }

@@ -23,6 +23,8 @@ pub struct Gathered {
     shards: ShardsAnswered,
     /// Whether some shard has already deleted requested windows.
     is_cut: bool,
+    /// Since when raw events or rows are kept, if the range begins earlier.
+    kept_since_ms: Option<i64>,
     gaps: Vec<Gap>,
     tiers: Tiers,
     /// Where the rows came from, if people were counted.
@@ -34,6 +36,18 @@ impl Gathered {
     #[must_use]
     pub fn with_row_sources(self, row_sources: Vec<&'static str>) -> Self {
         Self { row_sources, ..self }
+    }
+
+    /// Has the receipt say since when raw events or rows are kept, if `range` begins earlier.
+    #[must_use]
+    pub fn with_kept_since(self, since_ms: Option<i64>, range: &QueryRange) -> Self {
+        let is_cause = self.is_cut && since_ms > Some(range.reads().from_ms);
+        Self { kept_since_ms: since_ms.filter(|_| is_cause), ..self }
+    }
+
+    /// Whether every shard has answered.
+    pub fn has_all_shards(&self) -> bool {
+        self.shards.answered == self.shards.asked
     }
 
     /// The cells by group and step of the plan. Every shard has answered, unless the query allows
@@ -111,7 +125,15 @@ impl PreparedQuery {
             return Err(unknown_metric(&self.query.metric, [], merged.other.names_beyond));
         }
         let shards = ShardsAnswered { asked, answered };
-        Ok(Gathered { merged, shards, is_cut, gaps, tiers, row_sources: Vec::new() })
+        Ok(Gathered {
+            merged,
+            shards,
+            is_cut,
+            kept_since_ms: None,
+            gaps,
+            tiers,
+            row_sources: Vec::new(),
+        })
     }
 
     /// Returns the `TopCells` optimisation, if only a few cells will be read.
@@ -133,6 +155,13 @@ impl PreparedQuery {
             _ => return None,
         };
         Some(TopCells { sets, cells: query.limit })
+    }
+
+    /// The latest time before which one of the ranges lacks expired data.
+    fn kept_since_ms<'a>(&self, gathered: impl Iterator<Item = &'a Gathered>) -> Option<i64> {
+        let ranges = self.earlier.iter().chain([&self.current]);
+        let of_windows = ranges.filter_map(|range| range.plan.kept_since_ms);
+        gathered.filter_map(|one| one.kept_since_ms).chain(of_windows).max()
     }
 
     /// Creates the answer. `freshness_ms` is the age of the oldest data that was read, `took_ms`
@@ -160,9 +189,9 @@ impl PreparedQuery {
             }
         }
         let covers_but_gaps = |gathered: &Gathered, query_range: &QueryRange| {
-            gathered.shards.answered == gathered.shards.asked
+            gathered.has_all_shards()
                 && !gathered.is_cut
-                && !query_range.plan.reaches_expired
+                && query_range.plan.kept_since_ms.is_none()
         };
         if let Some(running) = self.query.running {
             let query_ranges = [
@@ -259,6 +288,7 @@ impl PreparedQuery {
                     .as_ref()
                     .map(|query_range| Covered::of(query_range.plan.range)),
                 shards: current.shards,
+                kept_since: self.kept_since_ms(both()).map(rfc3339),
                 archived: gap::bounded(gaps, GAPS_MAX),
                 uncounted: Vec::new(),
                 lost: None,

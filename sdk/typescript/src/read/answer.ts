@@ -18,6 +18,8 @@ export interface Receipt extends Covered {
   /** The earlier range of a comparison. */
   compared?: Covered | undefined;
   shards: { asked: number; answered: number };
+  /** Since when the data is kept, if the answer is incomplete because it reaches further back. */
+  kept_since?: string | undefined;
   /**
    * Times that are missing because their files were archived. `restore` is the command that brings
    * back the first of an entry's `files`.

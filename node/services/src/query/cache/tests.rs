@@ -65,6 +65,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         other_share: 0.0,
         sources: Vec::new(),
         grain: "1m".to_owned(),
+        kept_since: None,
         archived: Vec::new(),
         uncounted: Vec::new(),
         lost: None,

@@ -25,7 +25,7 @@ impl Run {
         let router = &self.service().shared.router;
         // Shards are still asked for their watermarks, and whether they know the event name.
         let mut told = router.query(Arc::new(query.about_shards()), self.left(), partial).await;
-        let mut sources = Vec::new();
+        let (mut sources, mut kept_since_ms) = (Vec::new(), None);
         // A comparison with the previous month has no rows to read for the 31st if that month is
         // shorter.
         if let Some(asked) = query.people_asked() {
@@ -33,8 +33,9 @@ impl Run {
             let (mut gathered, _later) = self.gather(&asked, partial).await?;
             sources = gathered.sources();
             let found = &gathered.all.found;
-            let lacks_events = found.kept_since_ms.is_some_and(|since_ms| since_ms > asked.from_ms)
-                || found.is_cut;
+            kept_since_ms = found.kept_since_ms;
+            let lacks_events =
+                kept_since_ms.is_some_and(|since_ms| since_ms > asked.from_ms) || found.is_cut;
             let is_cut = lacks_events || gathered.shards.answered < gathered.shards.asked;
             let work = move |should_stop: Stop<'_>| {
                 let _place = place;
@@ -53,7 +54,10 @@ impl Run {
             Err(problem) if problem.code == ErrorCode::UnknownMetric => {
                 Err(self.unknown(&prepared.query.metric).await)
             }
-            merged => Ok((merged?.with_row_sources(sources), told.freshness)),
+            merged => Ok((
+                merged?.with_row_sources(sources).with_kept_since(kept_since_ms, range),
+                told.freshness,
+            )),
         }
     }
 }

@@ -392,7 +392,7 @@ impl Sql {
         let asked =
             ranges.get(1..).map(|asked| plan_windows(asked, retention, now_ms)).transpose()?;
         if plan.buckets as usize != stretches.len()
-            || asked.is_none_or(|asked| asked.reaches_expired)
+            || asked.is_none_or(|asked| asked.kept_since_ms.is_some())
         {
             return Err(needs_files("some windows have expired whose events still exist"));
         }

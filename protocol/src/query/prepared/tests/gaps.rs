@@ -114,3 +114,20 @@ fn gaps_are_allowed_unless_whole_data_is_needed() {
         PreparedQuery::of_windows(query, "default", &DefinitionSet::default(), current.plan, NOW);
     assert!(!allows(&cells.expect("prepares")), "alerts and PromQL");
 }
+
+#[test]
+fn a_receipt_names_expiry_only_if_that_is_a_cause() {
+    let told = |day_ms, events_since_ms| {
+        let params = QueryParams::from_pairs([("metric", "page_view"), ("range", "30d")]);
+        let query = params.and_then(|params| MetricQuery::parse(&params)).expect("parses");
+        let (none, kept) = (DefinitionSet::default(), Retention { day_ms, ..Retention::default() });
+        let prepared = PreparedQuery::new(query, "default", &none, kept, NOW).expect("prepares");
+        let cut = PartialAnswer { is_cut: true, ..partial(&[]) };
+        let gathered = prepared.gather(1, shards([Ok(cut)])).expect("gathers");
+        let gathered = gathered.with_kept_since(events_since_ms, &prepared.current);
+        prepared.answer(gathered, None, 0, 0).expect("answers").receipt.kept_since
+    };
+    assert_eq!(told(None, Some(0)), None);
+    assert_eq!(told(None, Some(NOW)).as_deref(), Some("2026-01-01T12:00:00Z"));
+    assert_eq!(told(Some(86_400_000), None).as_deref(), Some("2025-12-31T00:00:00Z"));
+}

@@ -73,6 +73,7 @@ impl Source for Fake {
                 other_share: 0.0,
                 sources: Vec::new(),
                 grain: "1m".to_owned(),
+                kept_since: None,
                 archived: Vec::new(),
                 uncounted: Vec::new(),
                 lost: None,
