@@ -1,11 +1,18 @@
+import type { Row } from "@tallymesh/react";
+
+/** Other names of event fields, as in the node's `FieldRef::parse`. */
+const ALIASES = new Map([
+  ["event_name", "event"],
+  ["device", "device_type"],
+  ["country", "country_code"],
+]);
+
 /** Names that queries take for event fields. */
 const FIELDS = new Set([
+  ...ALIASES.keys(),
   "event",
-  "event_name",
   "source",
-  "device",
   "device_type",
-  "country",
   "country_code",
   "value",
   "user_id",
@@ -17,3 +24,17 @@ const FIELDS = new Set([
 /** Returns a property's name in queries, with the `properties.` prefix where it needs one. */
 export const propertyInQuery = (name: string): string =>
   FIELDS.has(name) || name.startsWith("properties.") ? `properties.${name}` : name;
+
+/** Returns the same name for all spellings of a dimension. */
+const fullName = (name: string): string =>
+  ALIASES.get(name) ??
+  (FIELDS.has(name) || /^(properties|user)\./.test(name) ? name : `properties.${name}`);
+
+/**
+ * Returns a group's value of a dimension. Answers spell dimensions as their metric does: a query
+ * for `origin` may be answered with `properties.origin`.
+ */
+export function groupValue(group: Row["group"], dimension: string): string | null {
+  const wanted = fullName(dimension);
+  return Object.entries(group ?? {}).find(([name]) => fullName(name) === wanted)?.[1] ?? null;
+}

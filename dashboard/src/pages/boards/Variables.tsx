@@ -1,6 +1,7 @@
 import { dimensionOf, filterFor, type MetricQuery, useMetrics } from "@tallymesh/react";
 import { isGuest } from "../../api/client/session";
 import type { Dashboard } from "../../api/dashboards";
+import { groupValue } from "../../api/events/fieldNames";
 import { shownName } from "../../lib/format";
 import { useView } from "../../search/useView";
 import { widestOf } from "./questions";
@@ -38,7 +39,7 @@ function Choice({
   });
   const all = view.filter ?? [];
   const chosen = all.find((filter) => dimensionOf(filter) === dimension) ?? "";
-  const values = found.rows.map((row) => row.group?.[dimension] ?? null);
+  const values = found.rows.map((row) => groupValue(row.group, dimension));
   const options = values.map((value) => ({
     filter: filterFor(dimension, value),
     name: shownName(value),

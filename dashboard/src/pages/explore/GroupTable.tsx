@@ -9,6 +9,7 @@ import {
 } from "@tanstack/react-table";
 import { ArrowDown, ArrowUp } from "lucide-react";
 import { Fragment, useMemo, useState } from "react";
+import { groupValue } from "../../api/events/fieldNames";
 import { count, number, withUnit } from "../../lib/format";
 import { groupKey, shownGroup } from "./question";
 
@@ -44,7 +45,10 @@ export function GroupTable(props: {
     () =>
       helper.columns([
         ...dimensions.map((d) =>
-          helper.accessor((row) => shownGroup(row.group?.[d]), { id: `d:${d}`, header: d }),
+          helper.accessor((row) => shownGroup(groupValue(row.group, d)), {
+            id: `d:${d}`,
+            header: d,
+          }),
         ),
         ...values.flatMap((a) => [
           helper.accessor((row) => row.values[a] ?? undefined, {
@@ -122,14 +126,16 @@ export function GroupTable(props: {
                       type="button"
                       className="block max-w-full truncate text-left hover:underline"
                       // A dash is not read out.
-                      aria-label={row.original.group?.[d] == null ? `no ${d}` : undefined}
+                      aria-label={
+                        groupValue(row.original.group, d) === null ? `no ${d}` : undefined
+                      }
                       onClick={() =>
                         onPick(
-                          i === 0 ? row.original.group : { [d]: row.original.group?.[d] ?? null },
+                          i === 0 ? row.original.group : { [d]: groupValue(row.original.group, d) },
                         )
                       }
                     >
-                      {shownGroup(row.original.group?.[d])}
+                      {shownGroup(groupValue(row.original.group, d))}
                     </button>
                   </td>
                 ))}

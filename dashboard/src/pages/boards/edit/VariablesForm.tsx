@@ -1,6 +1,7 @@
 import { useMetrics } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import type { Dashboard } from "../../../api/dashboards";
+import { groupValue } from "../../../api/events/fieldNames";
 import { saidQuery } from "../../../api/events/properties";
 import { Picker } from "../../../components/Picker";
 import { useView } from "../../../search/useView";
@@ -72,7 +73,7 @@ function BeginsWith({
     limit: VALUES_MAX,
     range: "30d",
   });
-  const values = found.rows.flatMap((row) => row.group?.[dimension] || []);
+  const values = found.rows.flatMap((row) => groupValue(row.group, dimension) || []);
   return (
     <label className="inline-flex items-center gap-2 rounded-md border border-line bg-surface py-1 pr-1 pl-2.5 text-xs text-muted">
       {label} begins with

@@ -1,5 +1,6 @@
 import { filterFor } from "@tallymesh/react";
 import { useAnswer } from "../../../api/answers/useAnswer";
+import { groupValue } from "../../../api/events/fieldNames";
 import { openFrom, readFrom, widthOf } from "../../../charts/axis";
 import { Chart } from "../../../charts/Chart";
 import { number } from "../../../lib/format";
@@ -92,10 +93,10 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
     parts.data,
   );
   const filterOf = (key: string) => {
-    const [dimension, value] = Object.entries(groupOf(key) ?? {})[0] ?? [];
-    return dimension === undefined
+    const [dimension, group] = [groups[0], groupOf(key)];
+    return dimension === undefined || !group
       ? undefined
-      : () => panel.addFilter(filterFor(dimension, value ?? null));
+      : () => panel.addFilter(filterFor(dimension, groupValue(group, dimension)));
   };
   return (
     <Panel

@@ -1,6 +1,7 @@
 import type { Row } from "@tallymesh/react";
 import type { ReactNode } from "react";
 import { isShown } from "../../../api/client/session";
+import { groupValue } from "../../../api/events/fieldNames";
 import { number, shareText, shownName } from "../../../lib/format";
 import { Delta } from "../../../panels/Delta";
 import { EventsButton } from "./events/EventsButton";
@@ -47,7 +48,7 @@ export function Ranking(props: RankingProps) {
   return (
     <ol aria-label={label} className="flex h-full flex-col gap-px overflow-y-auto">
       {rows.map((row) => {
-        const name = row.group?.[dimension] ?? null;
+        const name = groupValue(row.group, dimension);
         const now = row.values[value] ?? null;
         const before = isOfOthers ? shareOf(row, true) : row.compare?.values[value];
         return (

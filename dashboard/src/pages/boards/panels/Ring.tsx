@@ -1,4 +1,5 @@
 import type { Row } from "@tallymesh/react";
+import { groupValue } from "../../../api/events/fieldNames";
 import { SERIES_COLORS } from "../../../charts/model";
 import { number, shareText, shownName } from "../../../lib/format";
 import { EventsButton } from "./events/EventsButton";
@@ -36,7 +37,7 @@ export function partsOf(
   total: number,
 ): Part[] {
   const known = rows.map((row) => ({
-    name: row.group?.[dimension] ?? null,
+    name: groupValue(row.group, dimension),
     value: row.values[value] ?? 0,
   }));
   const rest = (parts: typeof known) => total - parts.reduce((sum, part) => sum + part.value, 0);
