@@ -1,4 +1,4 @@
-import { filterFor, type Row } from "@tallymesh/react";
+import { filterFor, type MetricQuery, type Row } from "@tallymesh/react";
 import { lazy } from "react";
 import { useTogether } from "../../../api/answers/completeness";
 import { useAnswer } from "../../../api/answers/useAnswer";
@@ -35,8 +35,14 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   const isRing = shown.picture === "ring" && !of && !asked.formula && addsUp(aggregate);
   const limit = isRing ? PARTS_MAX : Math.min(asked.top ?? LISTED, LISTED_MAX);
   const { groupBy: _, ...ofAll } = queryOf(asked);
-  const ranked = useAnswer(panel.inView({ ...queryOf(asked), order: "-value", limit }));
-  const all = useAnswer(panel.inView(of ? queryOf(of) : { ...ofAll, agg: [aggregate] }));
+  const inView = (own: MetricQuery) => {
+    const query = panel.inView(own);
+    // A ring shows no comparison, and an earlier period that has expired would make it partial.
+    if (isRing) delete query.compare;
+    return query;
+  };
+  const ranked = useAnswer(inView({ ...queryOf(asked), order: "-value", limit }));
+  const all = useAnswer(inView(of ? queryOf(of) : { ...ofAll, agg: [aggregate] }));
   const together = useTogether(ranked, all);
   const rows = (together.state === "whole" ? together.answers[0] : ranked.data)?.data ?? [];
   const total = together.state === "whole" ? together.answers[1]?.data[0] : undefined;
@@ -57,7 +63,7 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
     rows,
     dimension,
     value: aggregate,
-    comparedWith: isCompared ? panel.comparedWith : null,
+    comparedWith: isCompared && !isRing ? panel.comparedWith : null,
     shareOf,
     unit: shown.unit,
     onPick: (name: string | null) => panel.addFilter(filterFor(dimension, name)),

@@ -103,3 +103,12 @@ it("a panel says so when hours stand in for expired minutes", async () => {
   expect(text).toMatch(/per hour.*Average of 15 steps.*range rounded/);
   expect(text).not.toContain("minute");
 });
+
+const RING = { panel: { title: "Plans", picture: "ring" } };
+
+it("a ring is drawn although the compared period has expired", async () => {
+  node.query.mockImplementation(({ groupBy, compare }) =>
+    groupBy ? answer([PRO], compare ? EXPIRED : {}) : answer(hours(1)),
+  );
+  expect(await shown(Ranked, { ...BY_PLAN, compare: "year" }, RING)).toContain("Other 80");
+});
