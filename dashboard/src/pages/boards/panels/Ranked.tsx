@@ -9,7 +9,7 @@ import { Panel } from "../../../panels/Panel";
 import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { addsUp } from "../../explore/question";
-import { aggregatesOf, inWords, listOf, queryOf, titleOf } from "../questions";
+import { aggregatesOf, inWords, listOf, queryOf, titleOf, wantedBy } from "../questions";
 import { sourcesOf, without } from "./events/sources";
 import { useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, PARTS_MAX, type Shown } from "./pictureProps";
@@ -35,6 +35,8 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   const isRing = shown.picture === "ring" && !of && !asked.formula && addsUp(aggregate);
   const limit = isRing ? PARTS_MAX : Math.min(asked.top ?? LISTED, LISTED_MAX);
   const { groupBy: _, ...ofAll } = queryOf(asked);
+  // The total reads the same fields as its parts. A shared link allows no other query.
+  const agg = wantedBy(asked).filter((one, i) => i === 0 || one.includes("("));
   const inView = (own: MetricQuery) => {
     const query = panel.inView(own);
     // A ring shows no comparison, and an earlier period that has expired would make it partial.
@@ -42,7 +44,7 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
     return query;
   };
   const ranked = useAnswer(inView({ ...queryOf(asked), order: "-value", limit }));
-  const all = useAnswer(inView(of ? queryOf(of) : { ...ofAll, agg: [aggregate] }));
+  const all = useAnswer(inView(of ? queryOf(of) : { ...ofAll, agg }));
   const together = useTogether(ranked, all);
   const rows = (together.state === "whole" ? together.answers[0] : ranked.data)?.data ?? [];
   const total = together.state === "whole" ? together.answers[1]?.data[0] : undefined;

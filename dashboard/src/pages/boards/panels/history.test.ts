@@ -112,3 +112,11 @@ it("a ring is drawn although the compared period has expired", async () => {
   );
   expect(await shown(Ranked, { ...BY_PLAN, compare: "year" }, RING)).toContain("Other 80");
 });
+
+it("the total of a ring sums the same property as its parts", async () => {
+  const asked = { ...BY_PLAN, agg: ["sum(properties.amount)"] };
+  node.query.mockImplementation(({ groupBy, agg }) =>
+    answer([{ ...PRO, values: { sum: groupBy ? 20 : agg[0] === asked.agg[0] ? 100 : 0 } }]),
+  );
+  expect(await shown(Ranked, asked, RING)).toContain("Other 80");
+});
