@@ -2,9 +2,14 @@ import { QueryClient, QueryClientProvider } from "@tanstack/react-query";
 import { createElement } from "react";
 import { renderToStaticMarkup } from "react-dom/server";
 import { expect, it, vi } from "vitest";
+import { events } from "../../api/events/events";
 import { Events } from "./Events";
 import { eventsQuery, type Question } from "./question";
 
+vi.mock("../../api/events/events", async (original) => ({
+  ...(await original<object>()),
+  events: vi.fn(async () => ({ data: [] })),
+}));
 vi.mock("../../api/events/useNewEvents", async (original) => ({
   ...(await original<object>()),
   useNewEvents: () => ({ events: [] }),
@@ -52,4 +57,17 @@ it("a weighted event says how many it counts as", () => {
 it("a person whose events have expired is not said to be unknown", () => {
   const receipt = { from: "2025-01-01T00:00:00Z", kept_since: event.received };
   expect(shown({ user: "ada" }, [], null, receipt)).toContain("events that are still kept");
+});
+
+it.each([
+  [true, "to=2026"],
+  [false, "range=24h"],
+])("the counted range is only listed if it was rounded: %s", async (rounded, time) => {
+  const client = new QueryClient();
+  const receipt = { from: "2025-01-01T00:00:00Z", to: event.timestamp, rounded };
+  const counted = { data: { receipt } } as never;
+  const list = createElement(Events, { question: {}, counted, tz: "UTC", onChange: () => {} });
+  renderToStaticMarkup(createElement(QueryClientProvider, { client }, list));
+  await client.getQueryCache().getAll()[0]?.fetch();
+  expect(vi.mocked(events).mock.lastCall?.[0]).toContain(time);
 });

@@ -27,7 +27,7 @@ export function Events({
   question: Question;
   /** Describes the events, if the name of their metric does not. */
   what?: string;
-  /** The answer whose range is listed: counts are rounded to whole windows, and lists are not. */
+  /** The answer whose range is listed if it was rounded to whole windows, which lists are not. */
   counted?: Result | undefined;
   tz: string;
   onChange: (change: Change) => void;
@@ -37,7 +37,8 @@ export function Events({
     // The counted range moves with the clock. In the key, it would reset a list that is being read.
     queryKey: ["events", asked, ...(counted ? [counted.asked] : [])],
     queryFn: ({ pageParam: previous, signal }) => {
-      const read = counted?.data && (previous ?? counted.data).receipt;
+      // A cached answer may end minutes ago, so its range is only used where it has to be.
+      const read = counted?.data?.receipt.rounded && (previous ?? counted.data).receipt;
       const within = read ? { ...question, from: read.from, to: read.to } : question;
       return events(eventsQuery(within, tz), previous?.cursor ?? null, signal);
     },

@@ -344,7 +344,7 @@ export function Explore() {
             ? { what: `${name === "*" ? "Every event" : name}, regardless of the formula` }
             : {})}
           question={question}
-          counted={isAsked && !overTime ? ranked : undefined}
+          counted={isAsked && !overTime && !question.user ? ranked : undefined}
           tz={tz}
           onChange={set}
         />
