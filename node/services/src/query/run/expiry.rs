@@ -11,7 +11,7 @@ use tallymesh_protocol::query::request::{MetricSelector, Partial};
 use super::Run;
 
 /// Maximum time for which an answer waits for the reason why it is incomplete.
-const REASON_WAIT_MAX: Duration = Duration::from_millis(500);
+const REASON_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Run {
     /// Like [`Self::ask`], for an answer with a receipt. With their counts, shards only say that
