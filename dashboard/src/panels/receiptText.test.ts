@@ -59,6 +59,12 @@ describe("the line under a panel", () => {
     ]);
   });
 
+  it("does not call lost events expired", () => {
+    const { from, to } = told().receipt;
+    const one = told({ complete: false, kept_since: to, lost: { from, to } });
+    expect(sentences([one], "UTC", false).map((s) => s.term)).not.toContain("Expired");
+  });
+
   it("says that data was lost", () => {
     const { from, to } = told().receipt;
     const one = told({ complete: false, lost: { from, to } });

@@ -129,7 +129,7 @@ function exactness(told: Told[]): string {
     : "Exact: every event was counted, none was estimated.";
 }
 
-/** Says what partial answers lack. A receipt names every cause but retention. */
+/** Says what partial answers lack. */
 export function whyPartial(told: Told[]): string {
   const { asked, answered } = leastOf(told);
   const missing = asked - answered;
@@ -154,7 +154,7 @@ export interface Said {
 export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
   const { asked } = leastOf(told);
   const keptSince = told
-    .flatMap(({ receipt }) => receipt.kept_since ?? [])
+    .flatMap(({ receipt }) => (receipt.lost ? [] : (receipt.kept_since ?? [])))
     .sort()
     .slice(-1);
   const expired = keptSince.map((since) => ({
