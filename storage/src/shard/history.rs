@@ -58,23 +58,41 @@ pub enum EarlyStep {
 }
 
 /// The keys of a shard and everything that refers to them, as of one log index.
+///
+/// Removing keys takes two log entries, because events arrive during a search. The first has the
+/// shard record the keys that it uses. The second has the result of a search after that.
 pub struct KeysInUse {
     number: u64,
     known: Vec<KeyId>,
     used: KeyUse,
+    is_recording: bool,
 }
 
 impl KeysInUse {
-    /// The log entry that removes the unused keys. `None` if there are none.
-    pub fn entry(self) -> Option<HistoryEntry> {
+    /// The log entry that starts the recording anew. `None` if all keys are in use, and no recording
+    /// is left to be ended.
+    pub fn first_entry(self) -> Option<HistoryEntry> {
+        (self.is_recording || !self.unused().is_empty()).then(|| self.entry(Vec::new()))
+    }
+
+    /// The log entry that removes the unused keys, and ends the recording, which slows ingest.
+    /// `None` if the shard has abandoned it.
+    pub fn second_entry(self) -> Option<HistoryEntry> {
+        let mut keys = self.is_recording.then(|| self.unused())?;
+        if keys.is_empty() {
+            // An empty list would start a recording. No key has this id.
+            keys.push(KeyId::MAX);
+        }
+        Some(self.entry(keys))
+    }
+
+    fn unused(&self) -> Vec<KeyId> {
         let used = self.used.keys();
-        let keys: Vec<KeyId> = self
-            .known
-            .into_iter()
-            .filter(|&key| !used.get(key as usize).copied().unwrap_or(false))
-            .collect();
-        (!keys.is_empty())
-            .then_some(HistoryEntry { number: self.number, what: Move::Forget { keys } })
+        self.known.iter().copied().filter(|&key| used.get(key as usize) != Some(&true)).collect()
+    }
+
+    fn entry(&self, keys: Vec<KeyId>) -> HistoryEntry {
+        HistoryEntry { number: self.number, what: Move::Forget { keys } }
     }
 }
 
@@ -97,7 +115,7 @@ impl ShardState {
     /// If the keys use up most of a cardinality budget, selects windows to move to history so that
     /// their keys can be removed.
     pub fn leaving_for_keys(&self) -> Option<LeavingShard> {
-        if self.is_nearly_full() {
+        if self.is_short_of_keys() {
             self.leaving_before(u64::MAX, Some(self.log_time_ms.saturating_sub(KEYS_STAY_MS)))
         } else {
             None
@@ -120,33 +138,18 @@ impl ShardState {
     }
 
     /// Whether keys use up most of a budget, so that some should be removed.
-    fn is_nearly_full(&self) -> bool {
+    pub fn is_short_of_keys(&self) -> bool {
         self.settings.cardinality.as_ref().is_some_and(|budget| self.keys.is_nearly_full(budget))
     }
 
-    /// Returns the keys and their uses, if keys should be removed.
-    ///
-    /// # Errors
-    /// If used keys are not being recorded yet, returns the log entry that starts the recording. It
-    /// has to be applied first.
-    pub fn keys_in_use(&self) -> Result<Option<KeysInUse>, HistoryEntry> {
-        if !self.is_nearly_full()
-            || self.windows.history_files().is_empty()
-            || self.replays.is_running()
-        {
-            return Ok(None);
-        }
-        if self.used_keys.is_none() {
-            return Err(HistoryEntry {
-                number: self.windows.moves(),
-                what: Move::Forget { keys: Vec::new() },
-            });
-        }
-        Ok(Some(KeysInUse {
+    /// Returns the keys and their uses. `None` during a replay, when none can be removed.
+    pub fn keys_in_use(&self) -> Option<KeysInUse> {
+        (!self.replays.is_running()).then(|| KeysInUse {
             number: self.windows.moves(),
             known: self.keys.own().collect(),
             used: self.windows.key_use(),
-        }))
+            is_recording: self.used_keys.is_some(),
+        })
     }
 
     /// Returns history files that should be merged, and the sequence number for the history entry
@@ -430,6 +433,8 @@ impl ShardState {
             keys.iter().copied().filter(|key| own.contains(key) && !used.contains(key)).collect();
         self.changes.forget_keys(&gone, self.keys.metric_of());
         self.keys.forget(&gone);
+        // Their dimension values stay on disk until the next snapshot.
+        self.raw.went.replaced += u64::from(!gone.is_empty());
         true
     }
 

@@ -2,6 +2,7 @@
 //!
 //! In a round, each kind of work gets a turn at one shard:
 //! - `move_events` and `move_windows` make new files of what leaves memory.
+//! - `unused_keys` removes the keys that have no window in memory any more.
 //! - `rewrite_events` and `rewrite_windows` replace a file by one without its deleted, replaced or
 //!   expired rows. `due_times` knows when a file of events needs that.
 //! - `merge` replaces small files by one.
@@ -18,6 +19,7 @@ mod move_windows;
 mod rewrite_events;
 mod rewrite_windows;
 mod turn;
+mod unused_keys;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -39,6 +41,7 @@ use crate::node::pause;
 use downloads::{Download, Downloads};
 use due_times::RewriteSchedule;
 use turn::{Stopped, Turn};
+use unused_keys::KeySearches;
 
 /// A shard that always has something to move still merges files once in this many rounds. A merge
 /// usually replaces at least as many files.
@@ -110,6 +113,7 @@ pub struct Maintenance {
     /// Why the last move of a shard's raw events failed.
     failed_moves: Mutex<BTreeMap<ShardId, String>>,
     schedule: RewriteSchedule,
+    key_searches: KeySearches,
     /// As of the last [`History::review_maintenance`].
     warnings: Mutex<Vec<String>>,
 }
@@ -341,6 +345,7 @@ impl History {
         let shards: Vec<ShardId> = led.iter().map(|status| ShardId(status.shard)).collect();
         self.maintenance.urgent.keep_only(&shards);
         self.maintenance.downloads.keep_only(&shards);
+        self.maintenance.key_searches.keep_only(&shards);
         let waiting = led.iter().map(|status| status.history.files_to_rewrite()).sum();
         let has_room = waiting == 0 || router.local().has_room_for(MOVE_BYTES_MAX);
         let stuck = self.maintenance.urgent.warning(waiting, has_room);

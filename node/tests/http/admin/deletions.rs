@@ -2,6 +2,8 @@
 //! can be sent in their place.
 
 #[cfg(feature = "lake")]
+mod keys;
+#[cfg(feature = "lake")]
 mod partial;
 mod timing;
 

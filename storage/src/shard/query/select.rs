@@ -114,6 +114,10 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
+    fn has_no_keys(&self) -> bool {
+        self.metric.ids.is_empty() && self.metric.others.is_empty()
+    }
+
     fn is_split(&self) -> bool {
         self.own != self.others && !self.metric.ids.is_empty() && !self.metric.others.is_empty()
     }
@@ -142,7 +146,7 @@ fn select_metrics(
         return (names, KeyGroups::classes(KeyClass::Metric, metric_of, Vec::new(), &groups));
     }
     let keys = if matches!(query.metric, MetricSelector::All | MetricSelector::AllDefined)
-        && whole.len() == parts.len()
+        && parts.iter().all(|part| part.is_whole() || part.has_no_keys())
     {
         let families = keys.metrics().iter().map(|m| m.family).collect();
         KeyGroups::classes(KeyClass::Family, metric_of, families, &[(first.family, 0)])

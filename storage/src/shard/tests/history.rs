@@ -14,7 +14,7 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{HOUR_MS, MINUTE_MS, month_of};
 
 use super::*;
-use crate::shard::history::{EarlyStep, LeavingShard};
+use crate::shard::history::{EarlyStep, KeysInUse, LeavingShard};
 use crate::windows::{FileKeys, FileWindow, KeptFile, OpenHistory, ScanStopped, WindowRow};
 use model::{Step, query, steps};
 use tallymesh_protocol::command::encode_history;
@@ -458,12 +458,8 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
             turns += 1;
             assert!(turns < 1_000, "what has left does not leave again");
         }
-        for _ in 0..2 {
-            let entry = match state.keys_in_use() {
-                Ok(in_use) => in_use.and_then(|in_use| in_use.entry()),
-                Err(first) => Some(first),
-            };
-            if let Some(entry) = entry {
+        for step in [KeysInUse::first_entry, KeysInUse::second_entry] {
+            if let Some(entry) = state.keys_in_use().and_then(step) {
                 apply(&mut state, encode_history(log_time_ms, &entry, &[""; 0]));
             }
         }
@@ -475,4 +471,20 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
     let answer = store.ask(&state, &by_page);
     assert_eq!(answer.cells.len() as i64, pages);
     assert!(answer.cells.iter().all(|cell| cell.values.count == 1));
+}
+
+#[test]
+fn a_recording_of_keys_that_a_leader_left_behind_is_ended_although_none_is_unused() {
+    let mut state = ShardState::new(OPTIONS);
+    let first_entry = |state: &ShardState| state.keys_in_use().and_then(KeysInUse::first_entry);
+    let apply = |state: &mut ShardState, entry: Option<HistoryEntry>| {
+        state.move_history(&entry.expect("an entry"), &bytes::Bytes::new());
+    };
+    assert!(first_entry(&state).is_none());
+    apply(&mut state, Some(HistoryEntry { number: 0, what: Move::Forget { keys: Vec::new() } }));
+    for step in [KeysInUse::first_entry, KeysInUse::second_entry] {
+        let entry = state.keys_in_use().and_then(step);
+        apply(&mut state, entry);
+    }
+    assert!(state.used_keys.is_none() && first_entry(&state).is_none());
 }

@@ -72,22 +72,11 @@ impl History {
                 self.maintenance.resume(shard, Check::Keys);
                 return true;
             }
-            match look(router, shard, ShardState::keys_in_use).await {
-                Some(Err(first)) => {
-                    self.maintenance.resume(shard, Check::Keys);
-                    return apply(router, shard, &first, &[]).await;
-                }
-                Some(Ok(Some(in_use))) => {
-                    let entry =
-                        tokio::task::spawn_blocking(move || in_use.entry()).await.ok().flatten();
-                    if let Some(entry) = entry {
-                        return apply(router, shard, &entry, &[]).await;
-                    }
-                }
-                Some(Ok(None)) | None => {}
+            if look(router, shard, ShardState::is_short_of_keys).await == Some(true) {
+                self.maintenance.key_searches.make_due(shard);
             }
         }
-        false
+        self.maintenance.key_searches.remove_unused(router, shard, now_ms).await
     }
 
     /// Takes a step towards moving windows whose hour, day or month is still written to, if memory
