@@ -207,6 +207,23 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_pass_that_skipped_files_is_repeated_daily_while_the_same_file_is_away() {
+        let (mut order, mut passes) = (request(1, &[7]), [0, 0]);
+        // Two days of retries.
+        for _ in 0..300 {
+            wait(&mut order, 1, "a");
+            for shard in 0..2 {
+                if order.needs_partial_pass(shard) {
+                    passes[usize::from(shard)] += 1;
+                    let pass = PartialPass { taken: 0, skipped: shard.into() };
+                    order.note_partial_pass(shard, Some(pass), 0);
+                }
+            }
+        }
+        assert_eq!(passes, [1, 3]);
+    }
+
+    #[test]
     fn nobody_waits_for_a_shard_that_is_done() {
         let mut order = request(1, &[7]);
         wait(&mut order, 1, "a");

@@ -19,6 +19,8 @@ const PAUSE_MS: i64 = 1_000;
 const PAUSE_MAX_MS: i64 = 600_000;
 /// Number of failed retries before partial passes begin. A brief failure is not worth their reading.
 const RETRIES_BEFORE_PARTIAL_PASS: u32 = 1;
+/// Number of failed retries after which a pass that skipped files is repeated: about a day.
+const RETRIES_BETWEEN_PARTIAL_PASSES: u32 = 144;
 
 /// The result of a pass over those events of a shard that can be read.
 #[derive(Clone, Copy)]
@@ -35,12 +37,13 @@ impl Order {
         if self.stage(shard.0) == Stage::Done {
             return;
         }
-        if !self.waits_for(&unread.file) {
-            // The last file is back, and others that were skipped may be, too.
-            self.partial_passes.retain(|_, skipped| *skipped == 0);
-        }
         // Count attempts across all files, because different nodes may fail on different files.
         let times = self.waits.as_ref().map_or(0, |waits| waits.times.saturating_add(1));
+        // If the last file is back, others that were skipped may be, too. So may those that were
+        // skipped in an outage, while the same file stays archived.
+        if !self.waits_for(&unread.file) || times.is_multiple_of(RETRIES_BETWEEN_PARTIAL_PASSES) {
+            self.partial_passes.retain(|_, skipped| *skipped == 0);
+        }
         let until_ms = now_ms.saturating_add((PAUSE_MS << times.min(16)).min(PAUSE_MAX_MS));
         self.waits = Some(FileWait { shard: shard.0, unread: unread.clone(), times, until_ms });
         // While this order waits, another one may use the shards and overwrite their new windows.
