@@ -61,6 +61,14 @@ impl RawSince {
         self
     }
 
+    /// Leaves out the files and batches whose events all arrived before a time, UTC milliseconds.
+    pub fn without_older_than(mut self, arrived_ms: i64) -> Self {
+        self.left.retain(|kept| kept.file.arrived_ms >= Some(arrived_ms));
+        self.files.retain(|file| file.entry.arrived_ms >= arrived_ms);
+        self.recent.retain(|part| part.arrived_ms >= arrived_ms);
+        self
+    }
+
     /// Events that arrived before this time have expired, UTC milliseconds.
     pub fn gone_ms(&self) -> i64 {
         self.gone_ms

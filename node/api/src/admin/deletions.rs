@@ -28,7 +28,7 @@ use crate::lake::repair::{GiveUp, RepairOutcome};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
-use crate::replay::order::{self, EventDeletion, ForgottenPerson, Order, Stage};
+use crate::replay::order::{self, EventDeletion, ForgottenPerson, LateEvents, Order, Stage};
 use crate::replay::unreadable_files;
 use crate::{App, AppState, HttpProblem, json_body};
 
@@ -348,6 +348,7 @@ fn order_of(
     to_read: u64,
     back: EventDeletion,
 ) -> Order {
+    let erases_rows = !back.people.is_empty() && app.router.agreed().settings().journeys.is_some();
     Order {
         number: app.ids.next() as u64,
         definitions_version: app.router.definitions_of(&caller.tenant).version(),
@@ -373,6 +374,7 @@ fn order_of(
         lost_files: Vec::new(),
         earlier: None,
         is_repeated: false,
+        late: erases_rows.then(|| LateEvents::Seeking([].into())),
         overflow: [].into(),
     }
 }

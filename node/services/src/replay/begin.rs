@@ -150,6 +150,7 @@ pub async fn start(
         lost_files: Vec::new(),
         earlier: None,
         is_repeated: false,
+        late: None,
         overflow: [].into(),
     };
     order::begin(router, &caller.author(), &caller.tenant, &order)

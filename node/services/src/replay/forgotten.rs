@@ -129,7 +129,9 @@ pub fn warnings(state: &MetaState) -> Vec<String> {
 pub(super) mod tests {
     use tallymesh_protocol::query::events::ShardEventsQuery;
 
-    use super::super::order::{EventDeletion, PASS_EVENTS, ShardProgress, Stage, UnreadableFile};
+    use super::super::order::{
+        EventDeletion, LateEvents, PASS_EVENTS, ShardProgress, Stage, UnreadableFile,
+    };
     use super::super::unreadable_files::{PartialPass, next_order, tests::order};
     use super::*;
 
@@ -174,6 +176,20 @@ pub(super) mod tests {
         assert_eq!(next_order(&waiting, 2).map(|(_, next)| next.number), Some(2));
         report(&mut order, 0, Stage::Done, 3);
         assert_eq!((order.ended_ms, order.taken()), (Some(500), PASS_EVENTS + 8));
+    }
+
+    #[test]
+    fn only_shards_with_late_events_make_a_last_pass_once_all_have_looked() {
+        let mut order = request(1, &[7]);
+        order.late = Some(LateEvents::Seeking([(0, false)].into()));
+        (0..2).for_each(|shard| report(&mut order, shard, Stage::Done, 5));
+        assert!(order.is_running() && order.has_all(2, Stage::Done));
+        order.late = Some(LateEvents::Seeking([(0, false), (1, true)].into()));
+        order.conclude(2, 500, 11);
+        assert_eq!((order.stage(0), order.stage(1)), (Stage::Done, Stage::Reading));
+        assert_eq!((order.number, &order.late), (11, &Some(LateEvents::Deleting)));
+        report(&mut order, 1, Stage::Done, 3);
+        assert_eq!((order.ended_ms, order.taken()), (Some(500), 13));
     }
 
     pub(in crate::replay) fn wait(order: &mut Order, shard: u16, file: &str) {

@@ -18,11 +18,11 @@ use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
 
 pub use self::room::{BACK_KEPT_MAX, check_queue};
+pub(super) use self::store::{SKEW_MS_MAX, everywhere, people_left};
 pub use self::store::{
     all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running, running_by_now,
     update, update_as,
 };
-pub(super) use self::store::{everywhere, people_left};
 use super::days::LeftOut;
 
 /// Number of events after which a shard ends a pass over the events of people to forget. However
@@ -93,6 +93,21 @@ pub struct Order {
     /// For each shard that ran out of keys, how many events it counts as `__other__`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub overflow: BTreeMap<u16, u64>,
+    /// Set if it forgets people who may have journey rows. A node of an older version drops this,
+    /// and the order then ends without a look at late events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late: Option<LateEvents>,
+}
+
+/// A pass leaves the events that arrive after it has begun, but erases all journey rows of its
+/// people when it ends, since rows do not say when or where they arrived. So once all erasures are
+/// delivered, such late events are deleted too, by a pass that removes only their own rows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LateEvents {
+    /// For each shard that has looked, whether it has any. None looks before all are done.
+    Seeking(BTreeMap<u16, bool>),
+    Deleting,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,6 +232,8 @@ impl Order {
     fn reopen(&mut self) {
         (self.ended_ms, self.waits, self.is_repeated) = (None, None, true);
         self.partial_passes.clear();
+        // Erased rows may be back, so the next pass has to erase them again.
+        self.late = None;
     }
 
     /// Records what the leader of a shard has reported.
@@ -247,7 +264,20 @@ impl Order {
             return;
         }
         let is_full = |share: &ShardProgress| share.taken >= PASS_EVENTS;
-        if self.people().is_empty() || !self.shards.values().any(is_full) {
+        let mut again: BTreeMap<u16, bool> =
+            self.shards.iter().map(|(shard, share)| (*shard, is_full(share))).collect();
+        if let Some(LateEvents::Seeking(answers)) = &self.late
+            && !self.shards.values().any(is_full)
+        {
+            if answers.len() < usize::from(shards) {
+                return;
+            }
+            again.clone_from(answers);
+            self.late = Some(LateEvents::Deleting);
+        }
+        again.retain(|_, has_more| *has_more);
+        if self.people().is_empty() || again.is_empty() {
+            self.late = None;
             self.ended_ms = Some(now_ms);
             return;
         }
@@ -259,7 +289,7 @@ impl Order {
             (self.failure, self.ended_ms) = (Some(why.to_owned()), Some(now_ms));
             return;
         }
-        for share in self.shards.values_mut().filter(|share| is_full(share)) {
+        for (_, share) in self.shards.iter_mut().filter(|(shard, _)| again.contains_key(*shard)) {
             earlier.taken += std::mem::take(&mut share.taken);
             share.stage = Stage::Reading;
         }

@@ -106,6 +106,8 @@ pub struct DeletionScan {
     pub known_ms: i64,
     /// Which events have journey rows. These are deleted with them.
     pub with_rows: Option<WithRows>,
+    /// Whether all other rows of the people go as well. They may be older than any raw event.
+    pub erases_rows: bool,
     pub limits: PassLimits,
 }
 
@@ -339,9 +341,10 @@ impl ShardEvents {
                      four days, once `tallymesh lake status` shows no files to rewrite"
                 )));
             }
-            // People may have rows that are older than their raw events.
-            let people = takes.people.iter().flat_map(|person| person.in_rows()).collect();
-            rows.erased = Erased { tenant: asked.tenant.clone(), people };
+            if takes.erases_rows {
+                let people = takes.people.iter().flat_map(|person| person.in_rows()).collect();
+                rows.erased = Erased { tenant: asked.tenant.clone(), people };
+            }
             if let Some(of) = takes.with_rows.as_ref().filter(|_| !rows.is_empty()) {
                 send_rows(&mut rows, of).map_err(stopped)?;
             }

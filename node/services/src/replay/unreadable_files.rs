@@ -192,6 +192,7 @@ pub(super) mod tests {
             lost_files: Vec::new(),
             earlier: None,
             is_repeated: false,
+            late: None,
             overflow: [].into(),
         };
         (Tenant::default(), order)

@@ -6,6 +6,7 @@
 //! proposes belong to an earlier attempt and are ignored.
 
 mod frequent_keys;
+mod late;
 mod outdated;
 mod partial;
 mod swap;
@@ -36,7 +37,7 @@ use self::partial::Cooldowns;
 use super::days;
 use super::files::{FilesSeen, files_of};
 use super::holders::HoldersSeen;
-use super::order::{self, Order, ShardProgress, Stage, UnreadableFile};
+use super::order::{self, LateEvents, Order, ShardProgress, Stage, UnreadableFile};
 use super::read::{
     DeletionScan, FilesRead, IfUnreadable, PassLimits, Piece, ReplayError, ShardEvents,
 };
@@ -144,6 +145,13 @@ impl Replays {
 
     /// Takes an order one stage further. Returns `false` after a failure that may be temporary.
     async fn advance(&self, tenant: &Tenant, order: &Order, led: Vec<ShardId>) -> bool {
+        if let Some(LateEvents::Seeking(answers)) = &order.late
+            && order.has_all(self.router.shards(), Stage::Done)
+        {
+            let due: Vec<ShardId> =
+                led.into_iter().filter(|shard| !answers.contains_key(&shard.0)).collect();
+            return self.seek_late_events(tenant, order, &due).await;
+        }
         let due: Vec<ShardId> =
             led.into_iter().filter(|shard| order.stage(shard.0) < Stage::Done).collect();
         if order.has_all(self.router.shards(), Stage::Ready) {
@@ -522,6 +530,7 @@ impl Replays {
                 ids_max,
                 known_ms,
                 with_rows,
+                erases_rows: order.late != Some(LateEvents::Deleting),
                 limits,
             }
         });

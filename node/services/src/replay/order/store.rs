@@ -18,7 +18,7 @@ use super::{ForgottenPerson, Order, Stage};
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
 /// Assumed maximum difference between the clocks of nodes, in milliseconds.
-const SKEW_MS_MAX: i64 = 60_000;
+pub(in crate::replay) const SKEW_MS_MAX: i64 = 60_000;
 
 /// Copies the order in a document, which takes far less time than parsing it.
 fn order_in(document: &Document) -> Option<Order> {

@@ -7,6 +7,7 @@ use tallymesh_node::backup::rounds::Rounds;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
+use tallymesh_node_services::replay::order::{self, LateEvents, Order, Stage};
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 use tallymesh_storage::clock::Clock;
@@ -321,6 +322,53 @@ async fn a_deletion_says_that_it_waits_for_a_backup_and_ends_once_that_is_interr
     in_time("the reason", until(&node, "waits", "waits for the backup")).await;
     node.restart_with(|_| {}).await;
     in_time("the end of the deletion", until(&node, "state", "done")).await;
+}
+
+/// Waits until the only order is in some state, and returns it.
+async fn until_order(node: &TestNode, holds: impl Fn(&Order) -> bool) -> Order {
+    let router = &node.node().app().router;
+    in_time("the order", async {
+        loop {
+            let order = order::all(router.agreed().state(), &Default::default()).remove(0);
+            if holds(&order) {
+                return order;
+            }
+            pause().await;
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_arrive_before_their_persons_rows_are_erased_go_too() {
+    let node = TestNode::start_with(prompt).await;
+    let (router, time_ms) = (&node.node().app().router, node.node().app().now_ms() - DAY_MS);
+    let view = |user: &str| json!({"event": "view", "user_id": user, "timestamp": time_ms});
+    router.tell_about_rows(Message::Hold { for_ms: 600_000 }).await.expect("all shards hold");
+    assert!(node.post_json("/v1/events/forget", &json!({"users": ["ada"]})).await.is_ok());
+    until_order(&node, |order| order.has_all(router.shards(), Stage::Ready)).await;
+    send(&node, &["ada", "bob"].map(view)).await;
+    router.tell_about_rows(Message::Hold { for_ms: 0 }).await.expect("all shards let go");
+    let ended = until_order(&node, |order| !order.is_running()).await;
+    assert_eq!((ended.taken(), ended.failure), (1, None));
+    let listed = node.get("/v1/events?metric=view&range=7d").await.body;
+    assert_eq!(listed["data"].as_array().map(Vec::len), Some(1), "{listed}");
+    assert_eq!(funnel(&node, "7d").await.0, [1, 0, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pass_for_late_events_leaves_the_rows_of_events_that_it_does_not_find() {
+    let (node, clock) =
+        on_forward_clock(|config| config.retention.raw = Keep::For(Period::ZERO)).await;
+    assert!(node.post_json("/v1/events/forget", &json!({"users": ["a-2"]})).await.is_ok());
+    let ended = until_order(&node, |order| !order.is_running()).await;
+    visit(&node, "a", clock.wall_ms() - DAY_MS).await;
+    let (router, late) = (&node.node().app().router, Some(LateEvents::Deleting));
+    let last = Order { number: 1, ended_ms: None, shards: [].into(), late, ..ended };
+    order::begin(router, &Default::default(), &Default::default(), &last).await.expect("begins");
+    let ended = until_order(&node, |order| order.number == 1 && !order.is_running()).await;
+    assert_eq!(ended.failure, None);
+    assert_eq!(funnel(&node, "7d").await.0, VISIT);
 }
 
 #[tokio::test(flavor = "multi_thread")]
