@@ -17,7 +17,7 @@ use tallymesh_protocol::cardinality::{KeyBudget, OTHER};
 use tallymesh_protocol::key::{KeyView, MetricKind};
 
 pub use chunk::{KeyChunkRef, KeysManifest, KeysSave, SavedMetric};
-use chunk::{decode_chunk, merged_from};
+use chunk::{SavedChunks, decode_chunk};
 use other::TenantUse;
 pub use other::{Admitted, DimensionUse, is_other};
 use text::TextTable;
@@ -54,8 +54,7 @@ pub struct KeyTable {
     /// it.
     metric_of: Arc<Vec<u32>>,
     families: HashMap<(MetricKind, String), u32>,
-    /// Where the saved keys are on disk. Later keys are not saved yet.
-    chunks: Vec<KeyChunkRef>,
+    chunks: SavedChunks,
     /// Increases when an id is reused. A save that started earlier is not valid for the reused ids.
     changes: u64,
 }
@@ -165,10 +164,8 @@ impl KeyTable {
         let view = KeyView::parse(key)?;
         let id = match self.free.pop_first() {
             Some(id) => {
-                // The saved chunk that covers this id is now outdated: it has a different key
-                // there, or none.
-                self.chunks.retain(|chunk| chunk.to <= id);
                 self.changes += 1;
+                self.chunks.note_change(id, self.changes);
                 id
             }
             // The highest number is reserved: it means "none" in the groups of a scan.
@@ -214,9 +211,14 @@ impl KeyTable {
     /// Removes keys that nothing refers to any more, so that their ids can be reused. Their metrics
     /// stay known and keep their numbers.
     pub fn forget(&mut self, gone: &BTreeSet<KeyId>) {
+        self.changes += 1;
+        if gone.is_empty() {
+            return;
+        }
+        gone.iter().for_each(|id| self.chunks.note_change(*id, self.changes));
         let before = std::mem::take(self);
-        (self.changes, self.families, self.metric_ids) =
-            (before.changes + 1, before.families.clone(), before.metric_ids.clone());
+        (self.changes, self.chunks) = (before.changes, before.chunks.clone());
+        (self.families, self.metric_ids) = (before.families.clone(), before.metric_ids.clone());
         self.metrics = before
             .metrics
             .iter()
@@ -361,14 +363,9 @@ impl KeyTable {
                 .sum::<usize>()
     }
 
-    fn saved(&self) -> KeyId {
-        self.chunks.last().map_or(0, |c| c.to)
-    }
-
-    /// Captures the data that a save has to write: the new keys, and the small preceding chunks
-    /// that are merged with them.
+    /// Captures the data that a save has to write: the new and the changed keys, and the others of
+    /// their chunks.
     pub fn save_plan(&self) -> KeysSave {
-        let (saved, len) = (self.saved() as usize, self.len());
         // Once ids have been reused, the order of the metrics can no longer be derived from the
         // order of the keys.
         let metrics = if self.changes == 0 {
@@ -376,40 +373,31 @@ impl KeyTable {
         } else {
             self.metrics.iter().map(SavedMetric::of).collect()
         };
-        let save = KeysSave {
-            keep: self.chunks.clone(),
-            chunk: None,
+        let (keep, missing) = self.chunks.plan(self.len() as KeyId, self.free.is_empty());
+        KeysSave {
+            keep,
+            new: missing.into_iter().map(|ids| self.chunk(ids)).collect(),
             metrics,
             changes: self.changes,
+            ids: self.len() as u64,
             free: self.free.len() as u64,
-        };
-        if saved == len {
-            return save;
         }
-        let keep = merged_from(&self.chunks, len - saved);
-        let from = self.chunks[..keep].last().map_or(0, |c| c.to);
-        let mut chunk = chunk::Chunk {
-            from,
-            hashes: self.hashes[from as usize..].to_vec(),
-            ends: Vec::new(),
-            bytes: Vec::new(),
-        };
-        for place in &self.places[from as usize..] {
-            chunk.bytes.extend_from_slice(&self.bytes[place.range()]);
+    }
+
+    fn chunk(&self, ids: Range<KeyId>) -> chunk::Chunk {
+        let hashes = self.hashes[ids.start as usize..ids.end as usize].to_vec();
+        let mut chunk =
+            chunk::Chunk { from: ids.start, hashes, ends: Vec::new(), bytes: Vec::new() };
+        for id in ids {
+            chunk.bytes.extend_from_slice(self.key_bytes(id));
             chunk.ends.push(chunk.bytes.len() as u64);
         }
-        KeysSave { keep: self.chunks[..keep].to_vec(), chunk: Some(chunk), ..save }
+        chunk
     }
 
     /// Records a durable save.
     pub fn mark_saved(&mut self, saved: &KeysManifest) {
-        if saved.changes == self.changes {
-            self.chunks.clone_from(&saved.chunks);
-        } else {
-            // No saved chunk can be reused: the files that only the previous snapshot had are
-            // deleted, and the new ones contain keys that have since been removed.
-            self.chunks.clear();
-        }
+        self.chunks.mark_saved(saved);
     }
 
     /// Loads the key table from the files of a snapshot.
@@ -417,7 +405,11 @@ impl KeyTable {
     /// # Errors
     /// I/O errors, or a damaged file.
     pub fn load(manifest: &KeysManifest, files: &dyn ImmutableFiles) -> Result<Self, StorageError> {
-        let mut table = Self { changes: manifest.changes, ..Self::default() };
+        let mut table = Self {
+            changes: manifest.changes,
+            chunks: SavedChunks::of(manifest),
+            ..Self::default()
+        };
         for SavedMetric(kind, tenant, metric) in &manifest.metrics {
             table.add_metric(*kind, tenant, metric);
         }
@@ -454,7 +446,6 @@ impl KeyTable {
                     format!("key {index} is not a key, or there twice"),
                 ));
             }
-            table.chunks.push(chunk.clone());
         }
         Ok(table)
     }

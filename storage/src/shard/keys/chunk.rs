@@ -4,6 +4,8 @@
 //! keys `u32`, bytes of all keys `u64`, zeroes to 32 bytes; then the hashes (`u128`), the end of
 //! each key in the chunk's bytes (`u64`), and the bytes.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::key::MetricKind;
 
@@ -17,6 +19,8 @@ const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Maximum number of keys that a save rewrites in order to merge small chunks.
 const MERGED_KEYS_MAX: u64 = 65_536;
+/// Number of ids in a page: the unit in which keys are saved again when ids are freed or reused.
+pub(super) const PAGE_IDS: KeyId = 8_192;
 
 /// The keys `from..to`, and the file that has them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,9 +74,10 @@ pub(super) struct Chunk {
 #[derive(Clone, Debug)]
 pub struct KeysSave {
     pub(super) keep: Vec<KeyChunkRef>,
-    pub(super) chunk: Option<Chunk>,
+    pub(super) new: Vec<Chunk>,
     pub(super) metrics: Vec<SavedMetric>,
     pub(super) changes: u64,
+    pub(super) ids: u64,
     /// Number of unused ids.
     pub(super) free: u64,
 }
@@ -81,18 +86,16 @@ impl KeysSave {
     /// Returns the number of ids in the table in the lower 32 bits, and the number of unused ids in
     /// the upper 32 bits.
     pub fn keys(&self) -> u64 {
-        let kept = self.keep.last().map_or(0, |chunk| u64::from(chunk.to));
-        self.chunk.as_ref().map_or(kept, |chunk| u64::from(chunk.from) + chunk.hashes.len() as u64)
-            | self.free << 32
+        self.ids | self.free << 32
     }
 
-    /// Writes the pending chunk of keys, if there is one, and returns the manifest of all chunks.
+    /// Writes the new chunks, and returns the manifest of all chunks.
     ///
     /// # Errors
     /// I/O errors.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<KeysManifest, StorageError> {
         let mut chunks = self.keep;
-        if let Some(chunk) = self.chunk {
+        for chunk in self.new {
             let file = files.write("keys", &chunk.encode())?;
             chunks.push(KeyChunkRef {
                 file,
@@ -100,12 +103,74 @@ impl KeysSave {
                 to: chunk.from + chunk.hashes.len() as KeyId,
             });
         }
+        chunks.sort_unstable_by_key(|chunk| chunk.from);
         Ok(KeysManifest { chunks, metrics: self.metrics, changes: self.changes })
     }
 }
 
+/// The chunks of the last snapshot, and which of them the next one can keep.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SavedChunks {
+    chunks: Vec<KeyChunkRef>,
+    /// [`KeysManifest::changes`] of that snapshot.
+    changes: u64,
+    /// For each page, the table's count of changes when it last changed.
+    page_changes: Vec<u64>,
+}
+
+impl SavedChunks {
+    pub fn of(manifest: &KeysManifest) -> Self {
+        let (chunks, changes) = (manifest.chunks.clone(), manifest.changes);
+        let pages = chunks.last().map_or(0, |last| last.to.div_ceil(PAGE_IDS));
+        Self { chunks, changes, page_changes: vec![changes; pages as usize] }
+    }
+
+    /// Records that an id was freed or reused.
+    pub fn note_change(&mut self, id: KeyId, changes: u64) {
+        let page = (id / PAGE_IDS) as usize;
+        if self.page_changes.len() <= page {
+            self.page_changes.resize(page + 1, 0);
+        }
+        self.page_changes[page] = changes;
+    }
+
+    pub fn mark_saved(&mut self, saved: &KeysManifest) {
+        self.chunks.clone_from(&saved.chunks);
+        self.changes = saved.changes;
+    }
+
+    fn is_current(&self, chunk: &KeyChunkRef) -> bool {
+        (chunk.from / PAGE_IDS..chunk.to.div_ceil(PAGE_IDS))
+            .filter_map(|page| self.page_changes.get(page as usize))
+            .all(|changes| *changes <= self.changes)
+    }
+
+    /// Returns the chunks to keep and the ranges of ids to write, for a table of `ids` ids. Chunks
+    /// are only merged if it `is_dense`, since reusing an id would split them again.
+    pub fn plan(&self, ids: KeyId, is_dense: bool) -> (Vec<KeyChunkRef>, Vec<Range<KeyId>>) {
+        let mut keep = self.chunks.clone();
+        keep.retain(|chunk| self.is_current(chunk));
+        let merges = is_dense && keep.len() == self.chunks.len();
+        let added = ids.saturating_sub(keep.last().map_or(0, |last| last.to));
+        if merges && added > 0 {
+            keep.truncate(merged_from(&keep, added as usize));
+        }
+        let (mut missing, mut from) = (Vec::new(), 0);
+        for (gap_end, next) in keep.iter().map(|kept| (kept.from, kept.to)).chain([(ids, ids)]) {
+            while from < gap_end {
+                let page_end = (from / PAGE_IDS + 1).saturating_mul(PAGE_IDS);
+                let to = if merges { gap_end } else { gap_end.min(page_end) };
+                missing.push(from..to);
+                from = to;
+            }
+            from = next;
+        }
+        (keep, missing)
+    }
+}
+
 /// Index of the first saved chunk that is rewritten when `new` keys are added.
-pub(super) fn merged_from(chunks: &[KeyChunkRef], new: usize) -> usize {
+fn merged_from(chunks: &[KeyChunkRef], new: usize) -> usize {
     let sizes: Vec<u64> =
         chunks.iter().map(|c| u64::from(c.to - c.from)).chain([new as u64]).collect();
     merge_from(&sizes, MERGED_KEYS_MAX)

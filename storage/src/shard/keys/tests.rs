@@ -224,3 +224,35 @@ fn a_save_writes_new_keys_and_keeps_the_number_of_files_small() {
         "nothing is new"
     );
 }
+
+#[test]
+fn reusing_an_id_rewrites_only_its_page_even_if_that_happens_during_a_save() {
+    let (mut table, mut files) = (KeyTable::default(), MemoryFiles::default());
+    let add = |table: &mut KeyTable, n: u32| {
+        let bytes = key(0, &[Some(n)]);
+        table.intern(key_hash(&bytes), &bytes);
+    };
+    // Returns the number of keys in each new file.
+    let mut save = |table: &mut KeyTable, meanwhile: Option<u32>| -> Vec<usize> {
+        let (plan, planned) = (table.save_plan(), table.clone());
+        let written = plan.new.iter().map(|chunk| chunk.hashes.len()).collect();
+        if let Some(n) = meanwhile {
+            add(table, n);
+        }
+        let saved = plan.write(&mut files).expect("saves");
+        table.mark_saved(&saved);
+        let loaded = KeyTable::load(&saved, &files).expect("loads");
+        assert!(loaded.hashes == planned.hashes && loaded.save_plan().new.is_empty());
+        written
+    };
+    let page = chunk::PAGE_IDS as usize;
+    (0..2 * chunk::PAGE_IDS + 10).for_each(|n| add(&mut table, n));
+    assert_eq!(save(&mut table, None), [2 * page + 10]);
+    table.forget(&[1, chunk::PAGE_IDS, 2 * chunk::PAGE_IDS].into());
+    assert_eq!(save(&mut table, Some(100_000)), [page, page, 10]);
+    assert_eq!(save(&mut table, Some(100_001)), [page]);
+    assert_eq!(save(&mut table, None), [page]);
+    (100_002..100_004).for_each(|n| add(&mut table, n));
+    assert_eq!(save(&mut table, None), [11]);
+    assert!(save(&mut table, None).is_empty());
+}
