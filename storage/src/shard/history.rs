@@ -22,6 +22,8 @@ use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, O
 /// Maximum number of used keys recorded during a search for unused ones. If more are used, the
 /// search is abandoned, because it would find little.
 const USED_KEYS_MAX: usize = 65_536;
+/// Maximum number of keys that one log entry removes, which makes it about 8 MB.
+const REMOVED_KEYS_MAX: usize = 1_000_000;
 /// When keys use up a budget, windows older than this are moved to history even if there is memory
 /// for them.
 const KEYS_STAY_MS: i64 = DAY_MS;
@@ -88,7 +90,12 @@ impl KeysInUse {
 
     fn unused(&self) -> Vec<KeyId> {
         let used = self.used.keys();
-        self.known.iter().copied().filter(|&key| used.get(key as usize) != Some(&true)).collect()
+        self.known
+            .iter()
+            .copied()
+            .filter(|&key| used.get(key as usize) != Some(&true))
+            .take(REMOVED_KEYS_MAX)
+            .collect()
     }
 
     fn entry(&self, keys: Vec<KeyId>) -> HistoryEntry {
@@ -142,14 +149,19 @@ impl ShardState {
         self.settings.cardinality.as_ref().is_some_and(|budget| self.keys.is_nearly_full(budget))
     }
 
-    /// Returns the keys and their uses. `None` during a replay, when none can be removed.
-    pub fn keys_in_use(&self) -> Option<KeysInUse> {
-        (!self.replays.is_running()).then(|| KeysInUse {
+    /// Returns the keys and their uses.
+    pub fn keys_in_use(&self) -> KeysInUse {
+        KeysInUse {
             number: self.windows.moves(),
             known: self.keys.own().collect(),
             used: self.windows.key_use(),
             is_recording: self.used_keys.is_some(),
-        })
+        }
+    }
+
+    /// Whether keys can be removed. During a replay, the second entry only ends the recording.
+    pub fn can_remove_keys(&self) -> bool {
+        !self.replays.is_running()
     }
 
     /// Returns history files that should be merged, and the sequence number for the history entry

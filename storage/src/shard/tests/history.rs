@@ -459,7 +459,7 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
             assert!(turns < 1_000, "what has left does not leave again");
         }
         for step in [KeysInUse::first_entry, KeysInUse::second_entry] {
-            if let Some(entry) = state.keys_in_use().and_then(step) {
+            if let Some(entry) = step(state.keys_in_use()) {
                 apply(&mut state, encode_history(log_time_ms, &entry, &[""; 0]));
             }
         }
@@ -476,14 +476,14 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
 #[test]
 fn a_recording_of_keys_that_a_leader_left_behind_is_ended_although_none_is_unused() {
     let mut state = ShardState::new(OPTIONS);
-    let first_entry = |state: &ShardState| state.keys_in_use().and_then(KeysInUse::first_entry);
+    let first_entry = |state: &ShardState| state.keys_in_use().first_entry();
     let apply = |state: &mut ShardState, entry: Option<HistoryEntry>| {
         state.move_history(&entry.expect("an entry"), &bytes::Bytes::new());
     };
     assert!(first_entry(&state).is_none());
     apply(&mut state, Some(HistoryEntry { number: 0, what: Move::Forget { keys: Vec::new() } }));
     for step in [KeysInUse::first_entry, KeysInUse::second_entry] {
-        let entry = state.keys_in_use().and_then(step);
+        let entry = step(state.keys_in_use());
         apply(&mut state, entry);
     }
     assert!(state.used_keys.is_none() && first_entry(&state).is_none());

@@ -72,7 +72,9 @@ impl History {
                 self.maintenance.resume(shard, Check::Keys);
                 return true;
             }
-            if look(router, shard, ShardState::is_short_of_keys).await == Some(true) {
+            let is_urgent =
+                |state: &ShardState| state.is_short_of_keys() && !state.history_files().is_empty();
+            if look(router, shard, is_urgent).await == Some(true) {
                 self.maintenance.key_searches.make_due(shard);
             }
         }

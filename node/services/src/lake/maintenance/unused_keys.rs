@@ -44,10 +44,14 @@ impl KeySearches {
         let paused = paused.filter(|it| pause::lasts(it.until_ms, SEARCH_INTERVAL_MS, now_ms));
         let due = look(router, shard, move |state| {
             let is_due = paused.is_none_or(|it| it.swapped_index != state.swapped_index());
-            Some((state.swapped_index(), is_due.then(|| state.keys_in_use())??))
+            (is_due && state.can_remove_keys())
+                .then(|| (state.swapped_index(), state.keys_in_use()))
         });
         let Some((swapped_index, keys)) = due.await.flatten() else { return false };
         let removed = remove(router, shard, keys).await;
+        if removed.is_none() {
+            tracing::info!(%shard, "cannot remove unused keys while the shard is busy; retrying later");
+        }
         let pause_ms = if removed.is_some() { SEARCH_INTERVAL_MS } else { RECHECK_MS };
         let until_ms = now_ms.saturating_add(pause_ms);
         self.0.lock().insert(shard, Pause { until_ms, swapped_index });
@@ -61,7 +65,7 @@ async fn remove(router: &ShardRouter, shard: ShardId, keys: KeysInUse) -> Option
     if !apply(router, shard, &first, &[]).await {
         return None;
     }
-    let keys = look(router, shard, ShardState::keys_in_use).await??;
+    let keys = look(router, shard, ShardState::keys_in_use).await?;
     let second = spawn_blocking(|| keys.second_entry()).await.ok()??;
     apply(router, shard, &second, &[]).await.then_some(true)
 }
