@@ -19,15 +19,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tallymesh_clickhouse::flush::{
-    Changes, Effect, Flusher, Input, Known, MetricHour, Options, Status, Wanted,
-};
+use tallymesh_clickhouse::flush::{Effect, Flusher, Input, Known, Options, Status};
 use tallymesh_clickhouse::rows::version;
 use tallymesh_clickhouse::server::{Failure, Replicas, Target};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
+use tallymesh_storage::shard::ShardState;
 use tallymesh_supervision::Context;
 use tokio::task::JoinSet;
 
@@ -237,7 +236,9 @@ impl Export {
         let input = match effect {
             Effect::AskProgress(shards) => Input::Progress(self.progress(shards).await),
             Effect::AskChanges { shard, since } => {
-                Input::Changed { shard, since, changes: self.changes(shard, since).await }
+                let of = move |state: &ShardState| read::changes(state, since);
+                let changes = read::look(&self.router, shard, of).await;
+                Input::Changed { shard, since, changes }
             }
             Effect::Write(batch) => Input::Written(self.write(batch).await),
             Effect::Save(further) => {
@@ -303,22 +304,6 @@ impl Export {
             known.push((shard, from));
         }
         Ok(known)
-    }
-
-    async fn changes(&self, shard: ShardId, since: u64) -> Option<Changes> {
-        let changes = self.router.changes_since(shard, since, SHARD_TIMEOUT).await.ok()?;
-        // Rows of replaced windows have to be found and marked as deleted.
-        let swapped = read::look(&self.router, shard, |state| state.swapped_index()).await?;
-        let hours = changes.hours.iter().map(|hour| Wanted {
-            hour: MetricHour { metric: hour.metric, hour_ms: hour.hour_ms },
-            keys: hour.keys().map(|keys| keys.iter().copied().collect()),
-        });
-        Some(Changes {
-            until: changes.until,
-            everything: changes.everything || swapped > since,
-            closed_ms: changes.watermark_ms,
-            hours: hours.collect(),
-        })
     }
 
     /// Why ClickHouse is behind, for `/health`. Empty if it is not.

@@ -13,6 +13,7 @@
 
 mod batch;
 mod comparing;
+mod keys;
 mod rounds;
 mod shard;
 
@@ -25,6 +26,7 @@ use crate::backoff::Backoff;
 use crate::compare::Stretch;
 use crate::server::Failure;
 use batch::Due;
+pub use keys::ChangedKey;
 pub use rounds::Month;
 use rounds::Rounds;
 use shard::{Postponed, Shard, Waiting};
@@ -67,7 +69,7 @@ pub struct MetricHour {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     pub hour: MetricHour,
-    pub keys: Option<BTreeSet<u32>>,
+    pub keys: Option<BTreeSet<ChangedKey>>,
 }
 
 /// The changes in a shard after some log entry.

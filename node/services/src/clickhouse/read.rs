@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tallymesh_actors::{Agreed, ShardRouter};
 use tallymesh_clickhouse::compare::MetricName;
-use tallymesh_clickhouse::flush::Wanted;
+use tallymesh_clickhouse::flush::{ChangedKey, Changes, MetricHour, Wanted};
 use tallymesh_clickhouse::rows::{Row, date_time, version};
 use tallymesh_cluster::meta::clickhouse::Spreads;
 use tallymesh_protocol::hash::ShardId;
@@ -35,6 +35,23 @@ pub async fn look<T: Send + 'static>(
     look: impl FnOnce(&ShardState) -> T + Send + 'static,
 ) -> Option<T> {
     router.look(shard, Instant::now() + SHARD_TIMEOUT, look).await.ok()
+}
+
+/// Returns what has changed in a shard after log entry `since`.
+pub fn changes(state: &ShardState, since: u64) -> Changes {
+    let changes = state.changes_since(since);
+    let changed_key = |id: u32| state.key(id).map(|key| ChangedKey::new(id, &key));
+    let hours = changes.hours.iter().map(|hour| Wanted {
+        hour: MetricHour { metric: hour.metric, hour_ms: hour.hour_ms },
+        keys: hour.keys().and_then(|ids| ids.iter().copied().map(changed_key).collect()),
+    });
+    Changes {
+        until: changes.until,
+        // Rows of replaced windows have to be found and marked as deleted.
+        everything: changes.everything || state.swapped_index() > since,
+        closed_ms: changes.watermark_ms,
+        hours: hours.collect(),
+    }
 }
 
 /// Explains why windows could not be read from files that were open.
@@ -161,19 +178,14 @@ impl RollupReader {
         files: &mut BatchFiles,
     ) -> Result<Self, ReadError> {
         let now_ms = export.clock.wall_ms();
-        let of = |wanted: &Wanted| WindowsOf {
-            metric: wanted.hour.metric,
-            time_ms: wanted.hour.hour_ms,
-            keys: wanted.keys.as_ref().map(|keys| keys.iter().copied().collect()),
-        };
-        let (mut windows, grains): (Vec<WindowsOf>, Vec<Grain>) =
-            (wanted.iter().map(of).collect(), export.grains.clone());
+        let (wanted, grains) = (wanted.to_vec(), export.grains.clone());
         let pin = move |state: &ShardState| {
-            if state.key_changes() > 0 {
-                // The key numbers recorded with the change may have been reassigned to other keys
-                // since.
-                windows.iter_mut().for_each(|of| of.keys = None);
-            }
+            let of = |wanted: &Wanted| WindowsOf {
+                metric: wanted.hour.metric,
+                time_ms: wanted.hour.hour_ms,
+                keys: wanted.key_ids(|id| state.key(id)),
+            };
+            let windows: Vec<WindowsOf> = wanted.iter().map(of).collect();
             let pinned: Vec<(Grain, PinnedWindows)> = grains
                 .into_iter()
                 .map(|grain| (grain, state.pin_windows(grain, &windows)))

@@ -1,4 +1,4 @@
-//! The export of rollups after metrics, retention or rights have changed.
+//! The export of rollups after metrics, keys, retention or rights have changed.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use reqwest::Method;
 use tallymesh_clickhouse::test_server::WRITER;
 use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::shard::ShardState;
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 
 use super::history::until_number;
 use super::*;
-use crate::http::harness::{ForwardClock, answer};
+use crate::http::harness::{ForwardClock, answer, pause};
 
 /// A node at noon that exports nothing yet, and a ClickHouse with empty tables.
 struct Setup {
@@ -59,6 +60,23 @@ impl Setup {
         assert!(self.node.post_json("/v1/definitions", &sales).await.is_ok());
     }
 
+    /// Removes the key of the first event from the shard, unless maintenance is faster. It must have
+    /// no windows left.
+    async fn remove_first_key(&self) {
+        let (local, shard) = (self.node.node().app().router.local(), ShardId(0));
+        in_time("the removal of a key", async {
+            while local.glance(shard, |state| state.key(0).is_none()) != Some(true) {
+                for keys in [vec![], vec![0]] {
+                    let Some(number) = local.glance(shard, ShardState::moves) else { break };
+                    let entry = HistoryEntry { number, what: Move::Forget { keys } };
+                    local.move_history::<Vec<u8>>(shard, &entry, &[]).await.expect("decided");
+                }
+                pause().await;
+            }
+        })
+        .await;
+    }
+
     /// Waits until the rows of a grain that match a condition have this many events.
     async fn until(&self, grain: &str, condition: &str, events: u64) {
         let sql = format!(
@@ -87,6 +105,42 @@ async fn a_month_whose_events_were_all_deleted_is_found_without_the_list_of_part
     setup.until("1d", "metric = 'buy'", 1).await;
     setup.node.take_back("/v1/events/delete", json!({"event": "buy", "from": "2026-01-01"})).await;
     setup.until("1d", "metric = 'buy'", 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_key_loses_its_deleted_rows_and_late_events_still_write_only_their_own() {
+    let mut setup = Setup::start().await;
+    setup.send("spam", DAY_MS).await;
+    setup.send("buy", DAY_MS).await;
+    let time_ms = setup.node.node().app().now_ms() - DAY_MS;
+    let abroad = json!({"event": "buy", "timestamp": time_ms, "country_code": "US"});
+    assert!(setup.node.post_json("/v1/events", &abroad).await.is_ok());
+    // Regular comparisons would write whole metrics, and find what the export has missed.
+    let url = setup.clickhouse.url();
+    let exporting = |config: &mut Config| {
+        let to = &mut config.clickhouse;
+        (to.url, to.open_every, to.compare_every) = (url, Period::ms(500), Period::days(1));
+    };
+    setup.node.restart_with(exporting).await;
+    setup.until("1d", "kind = 'event'", 3).await;
+
+    setup.clickhouse.kill();
+    setup.node.take_back("/v1/events/delete", json!({"event": "spam", "from": "2026-01-01"})).await;
+    setup.remove_first_key().await;
+    // This key gets the free id.
+    setup.send("visit", DAY_MS).await;
+    setup.node.stop().await;
+    setup.clickhouse.restart().await;
+    setup.node.restart_with(|_| {}).await;
+    for grain in ["1h", "1d"] {
+        setup.until(grain, "metric = 'spam'", 0).await;
+        setup.until(grain, "kind = 'event'", 3).await;
+    }
+
+    setup.send("buy", DAY_MS).await;
+    setup.until("1d", "metric = 'buy'", 3).await;
+    let versions = "SELECT uniqExact(version) FROM analytics.rollups_1d FINAL WHERE metric = 'buy'";
+    assert_eq!(setup.server.ask::<(u64,)>(versions).await, Ok(vec![(2,)]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

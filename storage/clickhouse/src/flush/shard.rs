@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::{Changes, FAILING_HOURS_MAX, MetricHour, Options, Wanted};
+use super::{ChangedKey, Changes, FAILING_HOURS_MAX, MetricHour, Options, Wanted};
 use crate::backoff::Backoff;
 
 /// Maximum number of keys that are tracked per waiting hour. Beyond it, all keys of the hour are
@@ -21,7 +21,7 @@ pub(super) const POSTPONED_HOURS_MAX: usize = FAILING_HOURS_MAX / 2;
 pub(super) struct Waiting {
     /// Log entry after which the hour changed.
     pub after: u64,
-    pub keys: Option<BTreeSet<u32>>,
+    pub keys: Option<BTreeSet<ChangedKey>>,
     /// When the hour began to wait or, if it is postponed, when its pause ends.
     pub since_ms: i64,
     /// Whether to write the hour even if it is still open.

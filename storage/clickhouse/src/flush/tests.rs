@@ -235,6 +235,7 @@ fn late_keys_of_a_waiting_hour_are_limited() {
     for (keys, held) in
         [(0..1, Some(1)), (1..max, Some(HOUR_KEYS_MAX)), (max..max + 1, None), (0..1, None)]
     {
+        let keys = keys.map(|id| ChangedKey { id, fingerprint: 0 });
         shard.put(Wanted { hour, keys: Some(keys.collect()) }, 0, 0, false);
         assert_eq!(shard.waiting[&hour].keys.as_ref().map(BTreeSet::len), held);
     }
