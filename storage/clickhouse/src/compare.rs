@@ -255,7 +255,7 @@ pub async fn withdraw(
     Ok(())
 }
 
-fn kind_of(kind: u8) -> MetricKind {
+pub(crate) fn kind_of(kind: u8) -> MetricKind {
     if kind == MetricKind::Defined as u8 { MetricKind::Defined } else { MetricKind::Default }
 }
 

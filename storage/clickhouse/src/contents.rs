@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::hash::ShardId;
 
-use crate::compare::{Stretch, settings};
+use crate::compare::{MetricName, Stretch, kind_of, settings};
 use crate::server::{Failure, Server};
 use crate::states::count_distinct;
 
@@ -128,6 +128,34 @@ pub async fn windows(
         .into_iter()
         .map(|(time, key, events, value_sum, users)| {
             ((time * 1_000, key), (events, Held { value_sum, users }))
+        })
+        .collect())
+}
+
+/// The metric of each [`crate::rows::row_key`] that a shard has rows of, as an index into `metrics`.
+/// Keys of other metrics are left out.
+///
+/// # Errors
+/// Errors of ClickHouse.
+pub async fn metrics_by_key(
+    server: &Server,
+    stretch: Stretch,
+    shard: ShardId,
+    metrics: &[MetricName],
+) -> Result<HashMap<u64, u32>, Failure> {
+    let sql = format!(
+        "SELECT DISTINCT key, toInt8(kind), tenant, metric FROM {} WHERE {} {}",
+        server.place().read_from(stretch.grain),
+        stretch.filter(&[shard]),
+        settings()
+    );
+    let rows: Vec<(u64, u8, String, String)> = server.ask(&sql).await?;
+    let numbers: HashMap<&MetricName, u32> = metrics.iter().zip(0..).collect();
+    Ok(rows
+        .into_iter()
+        .filter_map(|(key, kind, tenant, metric)| {
+            let name: MetricName = (kind_of(kind), tenant, metric);
+            numbers.get(&name).map(|number| (key, *number))
         })
         .collect())
 }

@@ -46,15 +46,12 @@ struct EventCounts {
     is_odd: bool,
 }
 
-/// Event counts by start time and metric. The metric is `None` for rows whose key the shard does
-/// not know.
+/// Event counts by start time and metric. The metric is `None` if the shard does not know it.
 type ByMetric = BTreeMap<(i64, Option<u32>), EventCounts>;
 
 /// Intermediate result for a shard.
 struct ShardComparison {
     names: Names,
-    /// Metrics by the hash of their keys.
-    metric_of: HashMap<u64, u32>,
     differences: Differences,
     /// The differing data that has to be written again.
     again: Vec<Differing>,
@@ -65,10 +62,8 @@ struct ShardComparison {
 
 impl ShardComparison {
     fn new(names: Names) -> Self {
-        let metric_of = names.keys.keys.iter().copied().collect();
         Self {
             names,
-            metric_of,
             differences: Differences::default(),
             again: Vec::new(),
             rows: 0,
@@ -332,9 +327,15 @@ impl Export {
                 .await
                 .map_err(refused)?;
             windows.retain(|(start_ms, _), _| is_within(*start_ms));
+            // The shard may have removed the keys of these rows, but it never removes a metric.
+            let metrics = looked.names.metrics.as_slice();
+            let metric_of = replicas
+                .on_first(|one| contents::metrics_by_key(one, day, shard, metrics))
+                .await
+                .map_err(refused)?;
             let (agreed, now_ms) = (self.router.agreed(), self.clock.wall_ms());
             for ((start_ms, metric), both) in
-                by_metric(grain, &ours, windows.into_iter(), &looked.metric_of)
+                by_metric(grain, &ours, windows.into_iter(), &metric_of)
             {
                 // ClickHouse may keep windows that have expired here, or were given up.
                 let Names { expired, lost, .. } = &looked.names;

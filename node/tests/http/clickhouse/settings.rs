@@ -7,7 +7,7 @@ use tallymesh_clickhouse::test_server::WRITER;
 use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
-use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
+use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, rfc3339};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::shard::ShardState;
 use tempfile::TempDir;
@@ -180,7 +180,8 @@ async fn rows_that_expired_for_a_tenant_stay_when_their_metric_gets_a_longer_ret
     setup.until("1h", "metric = 'buy'", 2).await;
     setup.node.set(json!({"retention.tenants": r#"{ default = { day = "10d" } }"#})).await;
     let router = setup.node.node().app().router.clone();
-    let has_expired = |state: &ShardState| state.days(Grain::Hour).is_empty();
+    let has_expired =
+        |state: &ShardState| Grain::ALL.into_iter().all(|grain| state.days(grain).is_empty());
     in_time("expiry", async {
         while router.local().glance(ShardId(0), has_expired) != Some(true) {
             setup.clock.advance(60_000);
@@ -196,4 +197,10 @@ async fn rows_that_expired_for_a_tenant_stay_when_their_metric_gets_a_longer_ret
     let began = setup.node.node().app().now_ms() as f64 / 1e3;
     setup.node.until(compared, |compared| compared > began + 1.0).await;
     setup.until("1h", "metric = 'buy'", 2).await;
+
+    // An audit knows them as expired, even without their key.
+    setup.remove_first_key().await;
+    let day = |ago: i64| rfc3339(Grain::Day.floor(setup.clock.wall_ms()) - ago * DAY_MS);
+    let audit = setup.node.audit(&format!("from={}&to={}", day(61), day(48))).await;
+    assert_eq!(audit["result"], "agrees", "{audit}");
 }
