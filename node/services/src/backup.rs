@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -258,14 +259,18 @@ impl Backups {
                 if !order.dry_run {
                     self.claim(began_ms).await?;
                 }
+                let mut cancelled = cancelled.fuse();
                 let made = tokio::select! {
                     made = self.carry_out(&order, began_ms, &progress) => made,
-                    Ok(()) = cancelled => Err("it was cancelled".to_owned()),
+                    Ok(()) = &mut cancelled => Err("it was cancelled".to_owned()),
                 };
                 hold::release(&self.router, &self.node).await;
                 match made {
                     Ok(made) => Ok(made),
-                    Err(why) => Err(self.make_room(&order, began_ms, why).await),
+                    Err(why) => tokio::select! {
+                        told = self.make_room(&order, began_ms, why.clone()) => Err(told),
+                        Ok(()) = &mut cancelled => Err(why),
+                    },
                 }
             };
             let Some(made) = context.wait(work).await else {

@@ -3,6 +3,9 @@
 //!
 //! Only a request does this. A schedule must not lose backups while it makes none.
 
+use std::collections::BTreeSet;
+
+use super::manifest::Piece;
 use super::place::Place;
 use super::seal::Seal;
 use super::vault::Vault;
@@ -55,6 +58,14 @@ impl Backups {
         }
         if manifest.missing().next().is_some() {
             return Err(format!("the newest one, {newest}, lacks files of history"));
+        }
+        // A listing also has pieces that are damaged or archived.
+        tracing::info!(id = %newest, "reading the newest backup before older ones are deleted");
+        let pieces: BTreeSet<&Piece> = manifest.pieces().collect();
+        for piece in pieces {
+            if let Err(why) = vault.get(piece).await {
+                return Err(format!("the newest one, {newest}, cannot be read: {why}"));
+            }
         }
         record::confirm(&self.router, &self.node, began_ms, None).await?;
         let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();

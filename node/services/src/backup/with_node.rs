@@ -181,6 +181,10 @@ async fn a_request_makes_room_in_a_full_place_if_its_newest_backup_is_whole() {
     }
 
     let mut newest = vault.read(&all[2]).await.expect("reads");
+    vault.put(&newest.metadata[0], "rot".into()).await.expect("writes");
+    let told = backups.make_room(&order(Some(1)), 4_000, full.clone()).await;
+    assert!(told.contains("is damaged"), "{told}");
+    assert_eq!(vault.backups().await.expect("lists"), &all[1..]);
     newest.shards[0].missing.push("lost".to_owned());
     vault.write(&newest).await.expect("writes");
     let told = backups.make_room(&order(Some(1)), 4_000, full.clone()).await;
@@ -193,4 +197,19 @@ async fn a_request_makes_room_in_a_full_place_if_its_newest_backup_is_whole() {
     let told = backups.make_room(&order(Some(1)), 4_000, full).await;
     assert!(told.contains("is not the last backup"), "{told}");
     router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_finds_its_place_full_says_how_to_make_room() {
+    let ((backups, _dir), dir) = (start().await, tempfile::tempdir().expect("a directory"));
+    // Failures name their place, so any failure of this one reads like that of a full disk.
+    let place = dir.path().join("no space left");
+    std::fs::create_dir(&place).expect("creates");
+    std::fs::write(place.join("objects"), "not a folder").expect("writes");
+    begin(&backups, place.display().to_string());
+    until("the failure", async || backups.record().failure.is_some()).await;
+    let why = backups.record().failure.expect("recorded").why;
+    assert!(why.ends_with("a lower --keep"), "{why}");
+    backups.router.supervisor().stop_actor(ACTOR).await;
+    backups.router.shutdown().await;
 }
