@@ -25,6 +25,9 @@ impl Run {
         // Watermarks are whole minutes, so they can be compared as text.
         let then = rfc3339(Grain::Minute.floor(final_ms));
         receipt.watermark = receipt.watermark.take().min(Some(then));
+        // Events arrive by the time of their shards, and it is unknown since when that is off.
+        let router = self.service.router();
+        receipt.complete &= router.local().log_time_warning(&*router.clock()).is_none();
         let orders = order::all(agreed.state(), &self.caller.tenant);
         for (part, range) in ranges_of(prepared) {
             let MetricSelector::Events(read) = &range.shard_query.metric else { continue };

@@ -80,3 +80,13 @@ async fn a_past_answer_has_the_watermark_of_its_time() {
     let watermark = got["watermark"].as_str().expect("a watermark").to_owned();
     assert!((rfc3339(as_of_ms - HOUR_MS)..=rfc3339(as_of_ms)).contains(&watermark), "{got}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_is_incomplete_while_shards_are_far_from_the_clock() {
+    let (node, clock) = start().await;
+    for (jump_ms, is_complete) in [(HOUR_MS, false), (-HOUR_MS, true), (-HOUR_MS, false)] {
+        clock.jump(jump_ms);
+        let got = receipt(&node, "metric=a&range=7d", moment(&node, &clock)).await;
+        assert_eq!(got["complete"], is_complete, "{got}");
+    }
+}
