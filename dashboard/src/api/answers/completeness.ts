@@ -1,7 +1,7 @@
 // Decides which answers may be combined. Figures that are divided or subtracted must come from the
 // same shards. An answer reports how many shards contributed but not which, so only complete
 // answers can be combined.
-import { ANSWERS, type Answer, queryString } from "@tallymesh/react";
+import { ANSWERS, type Answer, queryString, type Receipt } from "@tallymesh/react";
 import { notifyManager, useQueryClient } from "@tanstack/react-query";
 import { useCallback, useRef, useSyncExternalStore } from "react";
 import type { Result } from "./useAnswer";
@@ -14,11 +14,32 @@ const isWhole = (answer: Answer | undefined): boolean =>
 
 const isOfRaw = (answer: Answer | undefined) => answer?.receipt.sources.includes("raw");
 
+/** Whether expiry has cut the compared period, but not the range. One `complete` covers both. */
+export const lacksOnlyCompared = ({
+  compared,
+  kept_since,
+  from,
+  lost,
+  uncounted,
+}: Receipt): boolean =>
+  Boolean(compared) &&
+  !lost &&
+  !uncounted?.length &&
+  Date.parse(kept_since ?? "") <= Date.parse(from);
+
 /** Whether answers cover the same events. Raw events expire long before their counts do. */
-export function canCombine(...answers: (Answer | undefined)[]): boolean {
-  const lacksRaw = answers.some((answer) => answer?.receipt.complete === false && isOfRaw(answer));
+function coverSame(answers: (Answer | undefined)[], isCut: (receipt: Receipt) => boolean): boolean {
+  const lacksRaw = answers.some((answer) => answer && isCut(answer.receipt) && isOfRaw(answer));
   return answers.every(isWhole) && (!lacksRaw || answers.every(isOfRaw));
 }
+
+/** Whether the values for the range itself may be combined. */
+export const canCombine = (...answers: (Answer | undefined)[]): boolean =>
+  coverSame(answers, (receipt) => receipt.complete === false && !lacksOnlyCompared(receipt));
+
+/** Whether the values for the compared period may be combined, too. */
+export const canCombineCompared = (...answers: (Answer | undefined)[]): boolean =>
+  coverSame(answers, (receipt) => !receipt.complete);
 
 type Part = Pick<Result, "asked" | "data" | "isPlaceholderData">;
 

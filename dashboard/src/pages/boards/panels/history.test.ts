@@ -30,7 +30,8 @@ vi.mock("../../../charts/Chart", () => ({
 const HOUR_MS = 3_600_000;
 const at = (hour: number) => new Date(hour * HOUR_MS).toISOString();
 const RANGE = { from: at(0), to: at(2) };
-const EXPIRED = { complete: false, sources: ["raw"] };
+const EXPIRED = { complete: false, sources: ["raw"], kept_since: at(1) };
+const EXPIRED_BEFORE = { ...EXPIRED, compared: { from: at(-2), to: at(0) }, kept_since: at(0) };
 const ARCHIVED = { complete: false, archived: [{ ...RANGE, restore: "aws", files: 1 }] };
 const BY_PLAN = { group_by: ["plan"] };
 const PRO = { group: { plan: "pro" }, values: { count: 20 } };
@@ -119,4 +120,25 @@ it("the total of a ring sums the same property as its parts", async () => {
     answer([{ ...PRO, values: { sum: groupBy ? 20 : agg[0] === asked.agg[0] ? 100 : 0 } }]),
   );
   expect(await shown(Ranked, asked, RING)).toContain("Other 80");
+});
+
+it.each([
+  ["only the compared period has expired", {}, true],
+  ["the range has expired, too", { kept_since: at(1) }, false],
+  ["no reason is given", { kept_since: undefined }, false],
+  ["events were lost", { lost: RANGE }, false],
+])("a ranking has shares only if its own range is whole: %s", async (_, more, hasShares) => {
+  node.query.mockImplementation(({ groupBy }) =>
+    groupBy ? answer([PRO], { ...EXPIRED_BEFORE, ...more }) : answer(hours(1)),
+  );
+  const text = await shown(Ranked, { ...BY_PLAN, compare: "previous" });
+  expect(text.includes("20 %")).toBe(hasShares);
+});
+
+it("a share is drawn without the compared period if that has expired", async () => {
+  const part = answer([{ ...PRO, time: at(1) }], EXPIRED_BEFORE);
+  node.query.mockImplementation(({ metric }) => (metric === "buy" ? part : answer(hours(2))));
+  const text = await shown(ShareOverTime, { compare: "previous" }, { of: { metric: "*" } });
+  expect(text).toMatch(/20 +of +200 +not compared/);
+  expect(text.match(/\[.*?\]/g)).toEqual(["[0,0.2]"]);
 });
