@@ -1,6 +1,6 @@
 import type { Receipt } from "@tallymesh/react";
 import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
-import { line, sentences, type Told, unbroken } from "./receiptText";
+import { line, sentences, type Told, unbroken, whyPartial } from "./receiptText";
 
 const told = (receipt: Partial<Receipt> = {}, asked: Partial<Told["asked"]> = {}): Told => ({
   asked: { metric: "*", ...asked },
@@ -57,6 +57,15 @@ describe("the line under a panel", () => {
     expect(sentences([one, one], "UTC", false).filter((s) => s.term === "Expired")).toEqual([
       { term: "Expired", text: expect.stringContaining("09:30") },
     ]);
+  });
+
+  it.each([
+    ["2026-01-01T00:00:00.500Z", "Some of this range is older than what is kept (retention)."],
+    ["2025-12-31T09:30:00Z", "Some of the compared range is older than what is kept (retention)."],
+    [undefined, "Some of this or the compared range may be missing; the answer does not say why."],
+  ])("blames expiry only as far as the receipt does: %s", (kept_since, text) => {
+    const compared = { from: "2025-12-31T00:00:00Z", to: told().receipt.from };
+    expect(whyPartial([told(), told({ complete: false, compared, kept_since })])).toBe(text);
   });
 
   it("does not call lost events expired", () => {

@@ -1,6 +1,7 @@
 // Describes a receipt in words: a summary line under each panel, and the details behind it.
 
 import type { MetricQuery, Receipt } from "@tallymesh/react";
+import { lacksOnlyCompared } from "../api/answers/completeness";
 import type { Result } from "../api/answers/useAnswer";
 import { filterInWords } from "../lib/filterText";
 import { count, moment, number, percent, plusMinus } from "../lib/format";
@@ -139,10 +140,17 @@ export function whyPartial(told: Told[]): string {
   if (uncountedOf(told).length > 0)
     return "Events that arrived before the metric was defined are missing here.";
   if (lostOf(told).length > 0) return "Some of what was acknowledged may be missing.";
-  const time = told.some((t) => t.receipt.compared) ? "this or the compared range" : "this range";
-  return told.some(({ receipt }) => !receipt.complete && receipt.sources.includes("raw"))
-    ? `Raw events are needed for this, and some of ${time} may no longer be kept (retention.raw).`
-    : `Some of ${time} is missing; it may be older than what is kept (retention).`;
+  const partial = told.map((t) => t.receipt).filter((receipt) => !receipt.complete);
+  const ofRange = partial.filter((receipt) => !lacksOnlyCompared(receipt));
+  const expired = (ofRange.length ? ofRange : partial).filter((receipt) => receipt.kept_since);
+  if (expired.length === 0) {
+    const either = ofRange.some((r) => r.compared) ? "this or the compared range" : "this range";
+    return `Some of ${either} may be missing; the answer does not say why.`;
+  }
+  const time = ofRange.length ? "this range" : "the compared range";
+  return expired.some((receipt) => receipt.sources.includes("raw"))
+    ? `Raw events are needed for this, and ${time} reaches back further than they are kept (retention.raw).`
+    : `Some of ${time} is older than what is kept (retention).`;
 }
 
 export interface Said {
