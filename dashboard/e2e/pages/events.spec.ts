@@ -94,6 +94,12 @@ test("a click in a panel or in Explore lists as many events as it shows", async 
     await page.getByRole("button", { name: /^Other/ }).click();
     await expect(listed(page)).toHaveText([/sku: [fg]/, /sku: [fg]/]);
   });
+  await test.step("Other in a breakdown", async () => {
+    const rows = 'metric=buy&picture=breakdown&group=["sku"]';
+    await page.goto(`${untouched.url}/explore?from=${at(9)}&to=${at(10)}&${rows}`);
+    await page.getByRole("button", { name: /^Other/ }).click();
+    await expect(listed(page)).toHaveText([/sku: [fg]/, /sku: [fg]/]);
+  });
   await test.step("a running total", async () => {
     await explore("metric=buy&picture=bar&running=total");
     await click(bars.nth(1));

@@ -13,6 +13,7 @@ export function Breakdown({
   isCut,
   summary,
   onPick,
+  onOtherEvents,
 }: {
   rows: Row[];
   /** How many bars are drawn; the table and the CSV have all groups. */
@@ -35,6 +36,8 @@ export function Breakdown({
   /** Describes the bars for screen readers. */
   summary: string;
   onPick: (group: Row["group"]) => void;
+  /** Opens the events of all groups but the `drawn` ones. */
+  onOtherEvents: (drawn: Row[]) => void;
 }) {
   const shown = rows.slice(0, top);
   const max = Math.max(0, ...shown.map((row) => Math.abs(row.values[aggregate] ?? 0))) || 1;
@@ -78,14 +81,21 @@ export function Breakdown({
           );
         })}
         {rows.length > top && rest !== undefined ? (
-          <li className="flex justify-between gap-4 rounded-md border border-dashed border-line px-3 py-1.5 text-muted">
-            <span>Other</span>
-            <span className="tabular font-medium">
-              {total === null ? null : (
-                <span className="mr-3 text-xs font-normal">{shareText(share(rest, total))}</span>
-              )}
-              {number(rest)}
-            </span>
+          <li>
+            <button
+              type="button"
+              title="Show its events"
+              onClick={() => onOtherEvents(shown)}
+              className="flex w-full justify-between gap-4 rounded-md border border-dashed border-line px-3 py-1.5 text-muted hover:bg-raised"
+            >
+              <span>Other</span>
+              <span className="tabular font-medium">
+                {total === null ? null : (
+                  <span className="mr-3 text-xs font-normal">{shareText(share(rest, total))}</span>
+                )}
+                {number(rest)}
+              </span>
+            </button>
           </li>
         ) : null}
       </ol>

@@ -33,7 +33,7 @@ import { useView } from "../../search/useView";
 import { comparedWith, endsNow, STEP_MS, stepName } from "../../search/view";
 import { AlertMe } from "../alerts/AlertMe";
 import { narrowedBy } from "../alerts/panelQuestion";
-import { sourcesOf, sourcesOfSeries } from "../boards/panels/events/sources";
+import { sourcesOf, sourcesOfOther, sourcesOfSeries } from "../boards/panels/events/sources";
 import { useEventsBehind } from "../boards/panels/events/useEventsBehind";
 import { Breakdown } from "./Breakdown";
 import { Events } from "./Events";
@@ -146,6 +146,8 @@ export function Explore() {
         read: ranked.data?.receipt,
       });
   };
+  const openOther = (drawn: Row[]) =>
+    behind.open?.(sourcesOfOther(asked, drawn), { read: ranked.data?.receipt });
 
   const groupOf = (key: string) =>
     isGrouped
@@ -240,6 +242,7 @@ export function Explore() {
         summary={`${inShort}${isGrouped ? ` by ${groups.join(", ")}` : ""}, in order`}
         isCut={Boolean(ranked.data?.cursor)}
         onPick={pick}
+        onOtherEvents={openOther}
       />
     ) : (
       <GroupTable

@@ -10,7 +10,7 @@ import { PanelBody } from "../../../panels/PanelBody";
 import { usePanel } from "../../../panels/usePanel";
 import { addsUp } from "../../explore/question";
 import { aggregatesOf, inWords, listOf, queryOf, titleOf, wantedBy } from "../questions";
-import { sourcesOf, without } from "./events/sources";
+import { sourcesOf, sourcesOfOther } from "./events/sources";
 import { useEventsBehind } from "./events/useEventsBehind";
 import { eventOf, PARTS_MAX, type Shown } from "./pictureProps";
 import { Ranking } from "./Ranking";
@@ -74,11 +74,8 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
       ((row: Row) =>
         behind.open?.(sourcesOf("row", asked, row, row.group), { read: ranked.data?.receipt })),
   };
-  const openOther = (drawn: Row[]) => {
-    const excluded = drawn.map((row) => row.group);
-    const sources = sourcesOf("row", asked).map((source) => without(source, excluded));
-    behind.open?.(sources, { read: ranked.data?.receipt });
-  };
+  const openOther = (drawn: Row[]) =>
+    behind.open?.(sourcesOfOther(asked, drawn), { read: ranked.data?.receipt });
   return (
     <Panel
       title={titleOf(shown)}

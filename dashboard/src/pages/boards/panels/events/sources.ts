@@ -69,7 +69,7 @@ const ofAllGroups = (source: Source): Source => ({
 });
 
 /** Leaves out the `drawn` groups. Filters cannot exclude combinations of several dimensions. */
-export function without(source: Source, drawn: Row["group"][]): Source {
+function without(source: Source, drawn: Row["group"][]): Source {
   const [dimension, ...more] = Object.keys(drawn[0] ?? {});
   const label = `${source.label}: Other`;
   if (dimension === undefined || more.length) {
@@ -80,6 +80,12 @@ export function without(source: Source, drawn: Row["group"][]): Source {
   const others = `!${filterFor(dimension, ...drawn.map((group) => group?.[dimension] ?? null))}`;
   const filters = [...(source.query.filters ?? []), others];
   return { ...source, label, query: { ...source.query, filters } };
+}
+
+/** Returns the events behind the row "Other": those of all groups but the `drawn` ones. */
+export function sourcesOfOther(asked: Asked, drawn: Row[]): Source[] {
+  const groups = drawn.map((row) => row.group);
+  return sourcesOf("row", asked).map((source) => without(source, groups));
 }
 
 /** Returns the events behind each of the series that `totalSeries` or `groupSeries` made. */
