@@ -3,7 +3,7 @@ import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import { moment, number, percent, short, tick } from "../lib/format";
 import { useTheme } from "../shell/theme";
-import { closedValues, stepOf } from "./axis";
+import { closedValues, lonePoints, stepOf } from "./axis";
 import { marksAt } from "./incidents";
 import type { ChartProps } from "./model";
 import { notesAt } from "./notes";
@@ -150,7 +150,7 @@ function optionsOf(
         },
       },
       y: { range: (_, min, max) => [Math.min(0, min ?? 0), highest(max ?? 0) * 1.05 || 1] },
-      right: { range: [0, 1] },
+      right: { range: (_, min, max) => [Math.min(0, min ?? 0), Math.max(1, max ?? 0)] },
     },
     axes: [
       {
@@ -186,7 +186,12 @@ function optionsOf(
           ...(s.isNoise ? { alpha: 0.45 } : {}),
           ...(bars ? { paths: bars, fill: color, alpha: s.isFaint || isPartial ? 0.4 : 0.9 } : {}),
           ...(!bars && !s.isNoise && (s.isFaint || isPartial) ? { dash: [5, 4] } : {}),
-          points: { show: false },
+          points: {
+            show: false,
+            size: 4,
+            fill: color,
+            filter: (plot, i) => (bars || s.isNoise ? null : lonePoints(plot.data[i] ?? [])),
+          },
         };
       }),
     ],

@@ -9,7 +9,7 @@ import { fromWholeStep, stepOf } from "./axis";
 import { IncidentLinks } from "./IncidentLinks";
 import { useMarks } from "./incidents";
 import { Legend } from "./Legend";
-import { type ChartProps, SVG_POINTS_MAX } from "./model";
+import { type ChartProps, needsCanvas } from "./model";
 import { useNotes } from "./notes";
 
 const SvgChart = lazy(() => import("./SvgChart"));
@@ -31,8 +31,7 @@ export function Chart(given: ChartProps) {
   const { onEvents } = given;
   const props = { ...whole, notes, incidents, ...(onEvents ? { onPick: onEvents } : {}) };
   const [isNoting, setNoting] = useState(false);
-  const points = props.times.length * props.series.length;
-  const Drawn = points > SVG_POINTS_MAX ? CanvasChart : SvgChart;
+  const Drawn = needsCanvas(props) ? CanvasChart : SvgChart;
   const summary = useId();
   const details = useId();
   const [isTable, setTable] = useState(false);

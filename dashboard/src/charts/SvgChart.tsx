@@ -13,7 +13,7 @@ import {
   YAxis,
 } from "recharts";
 import { moment, number, percent, short, tick } from "../lib/format";
-import { closedValues, stepOf, ticksOf } from "./axis";
+import { closedValues, lonePoints, stepOf, ticksOf } from "./axis";
 import { marksAt } from "./incidents";
 import type { ChartProps, Series } from "./model";
 import { notesAt } from "./notes";
@@ -279,16 +279,12 @@ function keyNear(chart: Element | null, clientY: number): string | null {
   return nearest.key;
 }
 
-/** Points without a neighbour make no line: they are drawn as dots. */
+/** Draws the points without a neighbour. */
 function onlyPoint(values: (number | null)[], color: string) {
-  const isKnown = (i: number) => values[i] !== null && values[i] !== undefined;
-  if (!values.some((_, i) => isKnown(i) && !isKnown(i - 1) && !isKnown(i + 1))) return false;
+  const lone = new Set(lonePoints(values));
+  if (lone.size === 0) return false;
   return ({ cx, cy, index }: { cx?: number; cy?: number; index?: number }) =>
-    index !== undefined &&
-    cy !== undefined &&
-    isKnown(index) &&
-    !isKnown(index - 1) &&
-    !isKnown(index + 1) ? (
+    index !== undefined && cy !== undefined && lone.has(index) ? (
       <circle key={index} cx={cx} cy={cy} r={2.5} fill={color} />
     ) : (
       <g key={index} />

@@ -1,6 +1,6 @@
 import { describe, expect, it } from "vitest";
 import { wallClock } from "../lib/zone";
-import { closedValues, fromWholeStep, openFrom, readFrom, ticksOf } from "./axis";
+import { closedValues, fromWholeStep, lonePoints, openFrom, readFrom, ticksOf } from "./axis";
 
 const HOUR_MS = 3_600_000;
 const utc = (text: string) => Date.parse(text);
@@ -72,4 +72,8 @@ describe("the time axis", () => {
       "February is over",
     ).toBe(months[2]);
   });
+});
+
+it("finds the points that no line reaches", () => {
+  expect(lonePoints([0, null, 1, 2, null, 3])).toEqual([0, 5]);
 });

@@ -105,3 +105,11 @@ export function closedValues(
     ? series.values
     : series.values.map((value, i) => (i < open ? value : null));
 }
+
+/** Returns the indices of points without a neighbour. They make no line, and are drawn as dots. */
+export function lonePoints(values: ArrayLike<number | null | undefined>): number[] {
+  const isKnown = (i: number) => values[i] !== null && values[i] !== undefined;
+  return Array.from(values, (_, i) => i).filter(
+    (i) => isKnown(i) && !isKnown(i - 1) && !isKnown(i + 1),
+  );
+}

@@ -58,6 +58,16 @@ export interface ChartProps {
 }
 
 /** Above this many points in all, drawing goes to the canvas. */
-export const SVG_POINTS_MAX = 2_000;
+const SVG_POINTS_MAX = 2_000;
+/**
+ * The same for the steps of a bar chart, since each bar takes about 1 ms as SVG. The canvas draws a
+ * step's bars over each other, so it only takes over once they are too thin to tell apart.
+ */
+const SVG_BAR_STEPS_MAX = 200;
+
+export function needsCanvas({ times, series }: Pick<ChartProps, "times" | "series">): boolean {
+  if (times.length > SVG_BAR_STEPS_MAX && series.some(({ kind }) => kind === "bar")) return true;
+  return times.length * series.length > SVG_POINTS_MAX;
+}
 
 export const SERIES_COLORS = Array.from({ length: 8 }, (_, i) => `var(--series-${i + 1})`);

@@ -1,0 +1,13 @@
+import { expect, it } from "vitest";
+import { needsCanvas, type Series } from "./model";
+
+it.each<[number, Series["kind"][], boolean]>([
+  [168, ["bar", "bar", "line"], false],
+  [500, ["bar", "bar", "line"], true],
+  [500, ["line", "line", "line"], false],
+  [1_440, ["line", "line"], true],
+])("bars go to the canvas sooner than lines: %i steps of %j", (length, kinds, isCanvas) => {
+  const times = Array.from({ length }, (_, i) => i);
+  const series = kinds.map((kind) => ({ key: "", label: "", color: "", values: times, kind }));
+  expect(needsCanvas({ times, series })).toBe(isCanvas);
+});
