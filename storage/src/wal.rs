@@ -78,6 +78,9 @@ pub const RECORD_BYTES_MAX: usize = 64 << 20;
 pub const SMALL_BYTES_MAX: usize = 4 << 10;
 /// Maximum size of a segment in bytes, unless a single entry is larger. Offsets have 32 bits.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// Age at which a segment is closed although it is not full. On a quiet node it would otherwise
+/// keep deleted and expired events for years.
+const SEGMENT_AGE_MAX: Duration = Duration::from_hours(12);
 /// Idle time after which the last batch is marked as synced.
 pub const MARK_AFTER_IDLE: Duration = Duration::from_secs(1);
 

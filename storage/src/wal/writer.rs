@@ -14,13 +14,13 @@ use super::on_disk::GroupOnDisk;
 use super::segment::{self, OpenSegment, checkpoint};
 use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
-use super::{MARK_AFTER_IDLE, WalOptions};
+use super::{MARK_AFTER_IDLE, SEGMENT_AGE_MAX, WalOptions};
 use crate::clock::Clock;
 use crate::disk::{DIRECT_ALIGN, Disk};
 use crate::{StorageError, fail_point};
 
-/// Minimum free disk space for writing a sync mark, in bytes. No caller waits for a mark, so it can
-/// be skipped.
+/// Minimum free disk space for writing a sync mark or closing an old segment, in bytes. No caller
+/// waits for these, so they can be put off.
 const MARK_FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// A batch counts as small if at least this many such batches fit into the zeroes written ahead.
@@ -54,6 +54,8 @@ pub struct WalWriter {
     closed: VecDeque<ClosedSegment>,
     number: u64,
     open: OpenSegment,
+    /// When the open segment was created, by the monotonic clock.
+    opened_at: Duration,
     /// End of the open segment, including the buffer that is not written yet.
     end: u32,
     synced: u32,
@@ -96,6 +98,7 @@ impl WalWriter {
         let open = segment::create(disk.as_ref(), &dir, number, &checkpoint, &mut waiter)?;
         let end = open.len;
         let mut writer = Self {
+            opened_at: clock.monotonic(),
             shared,
             waiter,
             disk,
@@ -130,8 +133,9 @@ impl WalWriter {
         if count == 0 {
             return 0;
         }
-        self.shared.begin_work(self.clock.monotonic());
-        match self.write(&batch) {
+        let now = self.clock.monotonic();
+        self.shared.begin_work(now);
+        match self.roll_if_old(now).and_then(|()| self.write(&batch)) {
             Ok(written) => {
                 self.shared.publish(written);
                 for request in batch {
@@ -152,9 +156,7 @@ impl WalWriter {
     /// the disk is nearly full: a mark can wait, whereas one that does not fit would hold up the
     /// log.
     pub fn mark(&mut self) {
-        if !self.is_marked
-            && self.disk.space(&self.dir).is_ok_and(|space| space.free_bytes < MARK_FREE_BYTES_MIN)
-        {
+        if !self.is_marked && self.is_disk_nearly_full() {
             return;
         }
         self.shared.begin_work(self.clock.monotonic());
@@ -311,6 +313,15 @@ impl WalWriter {
         self.buffer.resize(self.padding, 0);
     }
 
+    fn is_disk_nearly_full(&self) -> bool {
+        self.disk.space(&self.dir).is_ok_and(|space| space.free_bytes < MARK_FREE_BYTES_MIN)
+    }
+
+    fn roll_if_old(&mut self, now: Duration) -> Result<(), StorageError> {
+        let is_old = now.saturating_sub(self.opened_at) >= SEGMENT_AGE_MAX;
+        if is_old && !self.is_disk_nearly_full() { self.roll() } else { Ok(()) }
+    }
+
     /// Completes and syncs the segment, and starts the next one.
     fn roll(&mut self) -> Result<(), StorageError> {
         let ahead = std::mem::replace(&mut self.ahead, u32::MAX);
@@ -334,7 +345,7 @@ impl WalWriter {
         });
         self.number += 1;
         (self.end, self.synced, self.ahead, self.start) = (open.len, open.len, open.len, open.len);
-        self.open = open;
+        (self.open, self.opened_at) = (open, self.clock.monotonic());
         self.is_marked = true;
         self.may_remove = true;
         Ok(())

@@ -170,15 +170,16 @@ impl Maintenance {
             // On a full disk, each attempt takes space from the log.
             let obstacle = shard.parts.snapshots.obstacle();
             let is_owed = obstacle.is_some_and(|(obstacle, _)| obstacle != Obstacle::DiskFull);
+            let pins_oldest = pins.iter().any(|p| p.group == shard.parts.id.0);
             LogUsage {
                 shard: shard.parts.id,
                 live_bytes,
                 is_behind: status.applied_index > status.snapshot_index,
-                has_unsaved_changes: has_room && shard.has_unsaved_changes(),
+                is_due_soon: has_room && (pins_oldest || shard.has_unsaved_changes()),
                 is_due: has_room && (is_owed || shard.makes_room() || shard.has_replaced_files()),
                 is_deferred: shard.parts.snapshots.is_deferred(),
                 snapshot_index: status.snapshot_index,
-                pins_oldest: pins.iter().any(|p| p.group == shard.parts.id.0),
+                pins_oldest,
             }
         };
         let usages: Vec<LogUsage> = running

@@ -2,7 +2,7 @@
 //! can be sent in their place.
 
 #[cfg(feature = "lake")]
-mod keys;
+mod on_disk;
 #[cfg(feature = "lake")]
 mod partial;
 mod timing;

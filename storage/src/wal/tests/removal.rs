@@ -131,3 +131,22 @@ fn saved_entries_stay_readable_but_do_not_fill_the_log() {
     log.now(|wal, done| wal.purge(1, 30, Bytes::new(), done)).unwrap();
     assert_eq!((unsaved(&log), log.wal.stats().groups[0].catch_up_bytes), (2, 0));
 }
+
+#[test]
+fn an_old_segment_is_closed_once_and_goes_when_it_is_purged() {
+    let (disk, clock) = (SimDisk::new(), Arc::new(TestClock::default()));
+    let mut opened =
+        Wal::open(Arc::new(disk.clone()), clock.clone(), Path::new(DIR), ahead()).unwrap();
+    opened.append_now(1, entries(1, 1, 10)).unwrap();
+    clock.0.fetch_add(SEGMENT_AGE_MAX.as_millis() as u64, std::sync::atomic::Ordering::Relaxed);
+    (2..=3).for_each(|index| opened.append_now(1, entries(index, index, 10)).unwrap());
+    let both = segments(&disk);
+    assert_eq!(both.len(), 2);
+
+    let crashed = disk.fork();
+    crashed.crash(PowerCut { unsynced: Unsynced::Drop, seed: 1 });
+    assert_eq!(open(&crashed).wal.read(1, 1..4).unwrap(), entries(1, 3, 10));
+
+    opened.now(|wal, done| wal.purge(1, 1, Bytes::new(), done)).unwrap();
+    assert_eq!(segments(&disk), both[1..]);
+}

@@ -70,8 +70,9 @@ pub struct LogUsage {
     pub live_bytes: u64,
     /// Whether there are entries that the last snapshot does not include.
     pub is_behind: bool,
-    /// Whether there are events, or removals from profiles, that the last snapshot does not include.
-    pub has_unsaved_changes: bool,
+    /// Whether a snapshot is due after [`UNSAVED_AGE_MAX`]: the last one lacks events or removals
+    /// from profiles, or the shard keeps an old log file, which may have deleted events of any shard.
+    pub is_due_soon: bool,
     /// Whether a snapshot is due however short the log is: the last one was postponed, or refers
     /// to files that are no longer needed.
     pub is_due: bool,
@@ -125,11 +126,9 @@ impl SnapshotScheduler {
                 && now.saturating_sub(*since) < SNAPSHOT_TIMEOUT
         });
         self.unsaved.retain(|shard, (_, index)| {
-            usages
-                .iter()
-                .any(|h| h.shard == *shard && h.has_unsaved_changes && h.snapshot_index == *index)
+            usages.iter().any(|h| h.shard == *shard && h.is_due_soon && h.snapshot_index == *index)
         });
-        for usage in usages.iter().filter(|h| h.has_unsaved_changes) {
+        for usage in usages.iter().filter(|h| h.is_due_soon) {
             self.unsaved.entry(usage.shard).or_insert((now, usage.snapshot_index));
         }
         let is_old = |shard: &ShardId| {
@@ -176,7 +175,7 @@ mod tests {
             shard: ShardId(shard),
             live_bytes,
             is_behind: live_bytes > 0,
-            has_unsaved_changes: false,
+            is_due_soon: false,
             is_due: false,
             is_deferred: false,
             snapshot_index: 0,
@@ -242,7 +241,7 @@ mod tests {
     #[test]
     fn a_few_events_are_saved_once_they_are_old() {
         let mut scheduler = SnapshotScheduler::new(MAX);
-        let mut few = LogUsage { has_unsaved_changes: true, ..usage(0, 1, false) };
+        let mut few = LogUsage { is_due_soon: true, ..usage(0, 1, false) };
         let age = UNSAVED_AGE_MAX.as_secs();
         assert!(
             scheduler.plan(at(10), 1, &[few]).is_empty()
@@ -251,7 +250,7 @@ mod tests {
         assert_eq!(scheduler.plan(at(age + 10), 1, &[few]), [ShardId(0)]);
         few.snapshot_index = 7;
         assert!(scheduler.plan(at(age + 11), 1, &[few]).is_empty(), "what came meanwhile is young");
-        few.has_unsaved_changes = false;
+        few.is_due_soon = false;
         assert!(
             scheduler.plan(at(3 * age), 1, &[few]).is_empty(),
             "ticks alone are worth no snapshot"
