@@ -35,8 +35,8 @@ pub struct Layout<'a> {
     pub after: Option<&'a PagePosition>,
     pub fill: Fill,
     /// Whether the data is complete outside gaps, in which case a step without a cell had no
-    /// events.
-    pub complete: bool,
+    /// events: in the requested range, and in the earlier one.
+    pub complete: [bool; 2],
     /// For each step, whether it depends on a gap: in the requested range, and in the earlier one.
     /// Empty if the range has no gaps.
     pub in_gaps: [&'a [bool]; 2],
@@ -105,7 +105,7 @@ pub fn lay_out(
     if lines.is_empty()
         && layout.starts.is_none()
         && layout.group_names.is_empty()
-        && layout.complete
+        && layout.complete[0]
         && layout.in_gaps.iter().all(|steps| steps.is_empty())
         && layout.after.is_none()
     {
@@ -283,7 +283,7 @@ impl Layout<'_> {
 
     /// Whether a missing cell in this step of a range means that there were no events.
     fn is_known(&self, range: usize, bucket: u32, start_ms: i64) -> bool {
-        self.complete
+        self.complete[range]
             && start_ms <= self.now_ms
             && self.in_gaps[range].get(bucket as usize) != Some(&true)
     }

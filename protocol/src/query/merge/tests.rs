@@ -132,7 +132,7 @@ fn layout<'a>(
         limit,
         after: None,
         fill: Fill::None,
-        complete: true,
+        complete: [true; 2],
         in_gaps: [&[], &[]],
         now_ms: i64::MAX,
         covers: &[],
@@ -276,8 +276,13 @@ fn filled_steps_are_zero_only_where_that_is_known() {
     let merged = merged(&[sample(1, Some(1), Some(3)), sample(3, Some(2), None)]);
     let names = ["g".to_owned()];
     let wanted = [Aggregate::Count, Aggregate::Sum, Aggregate::Max];
-    let values = |fill, complete, now_ms| -> Vec<[Option<f64>; 3]> {
-        let layout = Layout { fill, complete, now_ms, ..layout(&wanted, &names, Order::Time, 10) };
+    let values = |fill, complete: bool, now_ms| -> Vec<[Option<f64>; 3]> {
+        let layout = Layout {
+            fill,
+            complete: [complete; 2],
+            now_ms,
+            ..layout(&wanted, &names, Order::Time, 10)
+        };
         let page = lay_out(&layout, &merged, None).expect("small");
         page.rows.iter().map(|r| ["count", "sum", "max"].map(|l| r.values[l])).collect()
     };
@@ -380,6 +385,19 @@ fn without_earlier_data_a_comparison_is_null() {
     );
     let covers = compared[2].covers.as_ref().map(|covers| covers.from.as_str());
     assert_eq!((compared[0].covers.is_none(), covers), (true, Some("1969-12-31T23:52:00Z")));
+}
+
+#[test]
+fn a_range_gets_its_zeroes_although_the_other_one_is_cut() {
+    let (names, wanted) = (["g".to_owned()], [Aggregate::Count]);
+    let current = merged(&[sample(1, Some(1), None)]);
+    for complete in [[true, false], [false, true]] {
+        let plain = layout(&wanted, &names, Order::Time, 10);
+        let layout = Layout { fill: Fill::Zero, complete, earlier: &EARLIER, ..plain };
+        let rows = lay_out(&layout, &current, Some(&merged(&[]))).expect("small").rows;
+        let before = rows[0].compare.as_ref().expect("compared").values["count"];
+        assert_eq!([rows[0].values["count"], before], complete.map(|is| is.then_some(0.0)));
+    }
 }
 
 #[test]

@@ -218,13 +218,14 @@ impl PreparedQuery {
         }
         let mut in_gaps = [current.forget_gaps(&self.current, self.query.running), Vec::new()];
         let (mut gaps, mut tiers) = (current.gaps.clone(), current.tiers);
-        let mut is_whole_but_gaps = covers_but_gaps(&current, &self.current);
+        let mut is_covered = [covers_but_gaps(&current, &self.current), true];
         if let Some((gathered, query_range)) = earlier.as_mut().zip(self.earlier.as_ref()) {
             in_gaps[1] = gathered.forget_gaps(query_range, self.query.running);
             gaps.extend_from_slice(&gathered.gaps);
             tiers = tiers.and(gathered.tiers);
-            is_whole_but_gaps &= covers_but_gaps(gathered, query_range);
+            is_covered[1] = covers_but_gaps(gathered, query_range);
         }
+        let is_whole_but_gaps = is_covered == [true; 2];
         let both = || std::iter::once(&current).chain(&earlier);
         let was_read = |name: &&str| both().any(|one| one.row_sources.contains(name));
         let mut sources: Vec<String> =
@@ -245,7 +246,7 @@ impl PreparedQuery {
             limit: if self.query.exact { ROWS_MAX } else { self.query.limit },
             after: self.after.as_ref(),
             fill: self.query.fill,
-            complete: is_whole_but_gaps && !has_overflow,
+            complete: is_covered.map(|is_covered| is_covered && !has_overflow),
             in_gaps: [&in_gaps[0], &in_gaps[1]],
             now_ms: self.now_ms,
             covers: &covers,

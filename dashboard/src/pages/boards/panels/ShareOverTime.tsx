@@ -1,9 +1,4 @@
-import {
-  canCombineCompared,
-  lacksOnlyCompared,
-  lacksShards,
-  useTogether,
-} from "../../../api/answers/completeness";
+import { canCombineCompared, lacksShards, useTogether } from "../../../api/answers/completeness";
 import { useAnswer } from "../../../api/answers/useAnswer";
 import type { Asked } from "../../../api/dashboards";
 import { openFrom, readFrom, widthOf } from "../../../charts/axis";
@@ -85,18 +80,9 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
   // Where finer windows are no longer kept, the node answers with wider steps.
   const drawnStep = times.length > 1 ? stepName(stepMs) : step;
   const course = COURSES.find(({ from }) => times.length >= from);
-  // The node fills no step of a partial answer with 0, even if only the compared period is cut.
-  const isUnfilled =
-    part &&
-    !asked.running &&
-    addsUp(partName) &&
-    lacksOnlyCompared(part.receipt) &&
-    !part.receipt.other_share;
   const rates = (isBefore: boolean) => {
     const wholes = columnAt(times, whole, wholeName, isBefore);
-    const parts = columnAt(times, part, partName, isBefore).map(
-      (value, i) => value ?? (isUnfilled && !isBefore && wholes[i] !== null ? 0 : null),
-    );
+    const parts = columnAt(times, part, partName, isBefore);
     const one = (i: number, name: string) => {
       const row = rangeTogether.state === "partial" ? undefined : rangeTogether.answers[i]?.data[0];
       return (isBefore ? row?.compare?.values : row?.values)?.[name] ?? null;

@@ -136,7 +136,8 @@ it.each([
 });
 
 it("a share is drawn without the compared period if that has expired", async () => {
-  const part = answer([{ ...PRO, time: at(1) }], EXPIRED_BEFORE);
+  const none = { ...PRO, time: at(0), values: { count: 0 } };
+  const part = answer([none, { ...PRO, time: at(1) }], EXPIRED_BEFORE);
   node.query.mockImplementation(({ metric }) => (metric === "buy" ? part : answer(hours(2))));
   const text = await shown(ShareOverTime, { compare: "previous" }, { of: { metric: "*" } });
   expect(text).toMatch(/20 +of +200 +not compared/);
