@@ -344,8 +344,8 @@ impl Wal {
         self.shared.stats()
     }
 
-    /// The active groups whose entries keep the oldest segment from being removed. Empty if there
-    /// is only one segment.
+    /// The active groups whose entries keep the oldest segment from being removed. Empty if they
+    /// only need the open one.
     pub fn pinned_by(&self) -> Vec<Pin> {
         self.shared.pinned_by()
     }

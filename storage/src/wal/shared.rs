@@ -95,8 +95,8 @@ struct State {
     /// many have arrived.
     is_gathering: bool,
     stats: WalStats,
-    /// Oldest segment that an active group still needs.
-    oldest_segment: u64,
+    /// Oldest segment that an active group still needs. `None` if that is the open one.
+    oldest_segment: Option<u64>,
     /// Groups that have stopped; see [`super::Wal::set_aside`].
     aside: BTreeSet<u16>,
     hook: Option<Arc<dyn Fn() + Send + Sync>>,
@@ -323,7 +323,7 @@ impl Shared {
             index.catch_up_bytes = kept_bytes.saturating_sub(held_bytes);
         }
         self.held_bytes.store(held_bytes, Ordering::Relaxed);
-        state.oldest_segment = oldest;
+        state.oldest_segment = (oldest < newest).then_some(oldest);
         state.stats.segments = segments;
         state.stats.disk_bytes = disk_bytes;
         state.stats.held_bytes = held_bytes;
@@ -507,16 +507,10 @@ impl Shared {
 
     pub fn pinned_by(&self) -> Vec<Pin> {
         let state = self.state.lock();
-        if state.stats.segments < 2 {
-            return Vec::new();
-        }
+        let Some(oldest) = state.oldest_segment else { return Vec::new() };
         let pin = |(&group, index): (&u16, &GroupIndex)| {
             let (oldest_index, segment) = index.oldest_unsaved()?;
-            (segment <= state.oldest_segment).then_some(Pin {
-                group,
-                oldest_index,
-                live_bytes: index.live_bytes,
-            })
+            (segment <= oldest).then_some(Pin { group, oldest_index, live_bytes: index.live_bytes })
         };
         state
             .groups

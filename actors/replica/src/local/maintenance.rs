@@ -158,6 +158,14 @@ impl Maintenance {
         }
         let stats = self.wal.stats();
         let pins = self.wal.pinned_by();
+        let pins_oldest = |shard: &Shard| pins.iter().any(|pin| pin.group == shard.parts.id.0);
+        for shard in running.iter().filter(|shard| pins_oldest(shard)) {
+            let status = shard.parts.replica.status();
+            // Without new entries, no further snapshot would free those that the replica has kept.
+            if status.applied_index <= status.snapshot_index {
+                shard.parts.snapshots.release_log();
+            }
+        }
         let free_bytes = self.free_bytes();
         let has_room = free_bytes >= SAVE_FREE_BYTES_MIN;
         let usage_of = |shard: &Arc<Shard>| {
@@ -170,7 +178,7 @@ impl Maintenance {
             // On a full disk, each attempt takes space from the log.
             let obstacle = shard.parts.snapshots.obstacle();
             let is_owed = obstacle.is_some_and(|(obstacle, _)| obstacle != Obstacle::DiskFull);
-            let pins_oldest = pins.iter().any(|p| p.group == shard.parts.id.0);
+            let pins_oldest = pins_oldest(shard);
             LogUsage {
                 shard: shard.parts.id,
                 live_bytes,

@@ -19,7 +19,7 @@ use super::state_machine::Snapshots;
 use super::{ReplicaRuntime, ShardRaft};
 
 /// Number of entries that every replica keeps after a snapshot, in case it becomes the leader of a
-/// follower that is slightly behind.
+/// follower that is slightly behind. An idle one gives them up when they hold back the shared log.
 const KEPT_ENTRIES: u64 = 4;
 /// Maximum number of entries that a shard keeps for followers. Each takes about 100 bytes of
 /// memory.
@@ -149,9 +149,10 @@ impl Purger {
         let mut lagging = Lagging::default();
         loop {
             let purged = self.raft.metrics().borrow().purged.map(|id| id.index);
-            let target = purge_target(self.snapshots.current_index());
+            let target =
+                purge_target(self.snapshots.current_index()).max(self.snapshots.released_index());
             let Some(target) = target.filter(|target| purged < Some(*target)) else {
-                self.snapshots.published().await;
+                self.snapshots.purge_due().await;
                 continue;
             };
             self.log.mark_saved(target);
@@ -160,7 +161,7 @@ impl Purger {
             if self.raft.trigger().purge_log(upto).await.is_err() {
                 return;
             }
-            let _ = tokio::time::timeout(CHECK_INTERVAL, self.snapshots.published()).await;
+            let _ = tokio::time::timeout(CHECK_INTERVAL, self.snapshots.purge_due()).await;
         }
     }
 

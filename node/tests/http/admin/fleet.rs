@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::json;
 use tallymesh_node::boot::Machine;
-use tallymesh_node::config::units::OrAuto;
+use tallymesh_node::config::units::{ByteSize, OrAuto};
 use tallymesh_node::config::{Config, Sources};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
-use crate::http::harness::{Answer, TestNode, check, in_time, pause};
+use crate::http::harness::{Answer, TestNode, check, in_time, lines, pause};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -430,5 +430,30 @@ async fn whoever_leads_next_answers_from_the_same_files() {
     for node in left {
         assert_eq!(numbers(node).await, right, "at {}", node.config.node.name);
     }
+    stop(&mut nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shards_without_events_do_not_keep_the_log_from_being_truncated() {
+    let small_log = |_, config: &mut Config| {
+        (config.log.segment, config.log.max) = (ByteSize::kib(16), ByteSize::kib(128));
+        config.cluster.shards = 8;
+    };
+    let mut nodes = fleet_with(|_| Machine::this_one(), small_log).await;
+    let has_first_file = |node: &TestNode| node.dir().join("data/log/000000000001.wal").exists();
+    assert!(nodes.iter().all(has_first_file));
+    in_time("several times as many events as the log holds", async {
+        for batch in 0..80 {
+            // They have one name and no person, so they all go to one shard.
+            let events = lines(250 * batch..250 * (batch + 1)).replace("user_id", "note");
+            while !nodes[0].post_ndjson(events.clone()).await.is_ok() {
+                pause().await;
+            }
+        }
+        while nodes.iter().any(has_first_file) {
+            pause().await;
+        }
+    })
+    .await;
     stop(&mut nodes).await;
 }

@@ -80,7 +80,9 @@ pub struct Snapshots {
     pub(super) blocking: Blocking,
     pub(super) stop: StopReason,
     durable: watch::Sender<Option<u64>>,
-    published: Notify,
+    /// See [`Self::release_log`].
+    released: Mutex<Option<u64>>,
+    purge_due: Notify,
     pub(super) current: Mutex<Option<Snapshot<ShardRaft>>>,
     gauges: Mutex<SnapshotGauges>,
     /// Set from a failed snapshot until the next one that succeeds.
@@ -137,7 +139,8 @@ impl Snapshots {
             blocking,
             stop,
             durable,
-            published: Notify::new(),
+            released: Mutex::default(),
+            purge_due: Notify::new(),
             current: Mutex::new(current),
             gauges: Mutex::new(gauges),
             postponed: Mutex::default(),
@@ -161,7 +164,7 @@ impl Snapshots {
         *self.gauges.lock() =
             SnapshotGauges { finished_wall_ms: Some(self.clock.wall_ms()), ..gauges };
         self.durable.send_replace(position.last_log_id.map(|id| id.index));
-        self.published.notify_one();
+        self.purge_due.notify_one();
         snapshot
     }
 
@@ -232,9 +235,23 @@ impl Snapshots {
             .map(|id| id.index)
     }
 
-    /// Waits until a snapshot has become durable since the last call. For one caller only.
-    pub(crate) async fn published(&self) {
-        self.published.notified().await;
+    /// Lets the log be purged up to the end of the newest snapshot. Usually a few entries stay.
+    pub(crate) fn release_log(&self) {
+        let current = self.current_index();
+        if std::mem::replace(&mut *self.released.lock(), current) != current {
+            self.purge_due.notify_one();
+        }
+    }
+
+    /// The last entry that [`Self::release_log`] has released.
+    pub(crate) fn released_index(&self) -> Option<u64> {
+        self.current_index().min(*self.released.lock())
+    }
+
+    /// Waits until a snapshot has become durable or the log was released, since the last call. For
+    /// one caller only.
+    pub(crate) async fn purge_due(&self) {
+        self.purge_due.notified().await;
     }
 
     /// The files of the snapshots, for sending them and for receiving those of other replicas.
