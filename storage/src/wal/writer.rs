@@ -135,7 +135,8 @@ impl WalWriter {
         }
         let now = self.clock.monotonic();
         self.shared.begin_work(now);
-        match self.roll_if_old(now).and_then(|()| self.write(&batch)) {
+        let rolled = if self.is_too_old(now) { self.roll() } else { Ok(()) };
+        match rolled.and_then(|()| self.write(&batch)) {
             Ok(written) => {
                 self.shared.publish(written);
                 for request in batch {
@@ -164,6 +165,19 @@ impl WalWriter {
             self.fail(&error, Vec::new());
         }
         self.shared.end_work();
+    }
+
+    /// Does what is left for a pause. A node whose replicas have moved away gets no more requests.
+    pub(super) fn rest(&mut self) {
+        self.mark();
+        let now = self.clock.monotonic();
+        if !self.has_failed && self.is_too_old(now) {
+            self.shared.begin_work(now);
+            if let Err(error) = self.roll().and_then(|()| self.remove_dead()) {
+                self.fail(&error, Vec::new());
+            }
+            self.shared.end_work();
+        }
     }
 
     /// Writes a final checkpoint that marks the log as synced. Nothing may be written after it.
@@ -317,9 +331,11 @@ impl WalWriter {
         self.disk.space(&self.dir).is_ok_and(|space| space.free_bytes < MARK_FREE_BYTES_MIN)
     }
 
-    fn roll_if_old(&mut self, now: Duration) -> Result<(), StorageError> {
-        let is_old = now.saturating_sub(self.opened_at) >= SEGMENT_AGE_MAX;
-        if is_old && !self.is_disk_nearly_full() { self.roll() } else { Ok(()) }
+    /// Whether the open segment should be closed because of its age.
+    fn is_too_old(&self, now: Duration) -> bool {
+        now.saturating_sub(self.opened_at) >= SEGMENT_AGE_MAX
+            && self.end > self.start
+            && !self.is_disk_nearly_full()
     }
 
     /// Completes and syncs the segment, and starts the next one.

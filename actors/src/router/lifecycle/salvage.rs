@@ -28,11 +28,8 @@ use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_storage::disk::unless_missing;
 use tallymesh_storage::wal::{LogRemains, Wal, WalOptions, WalThread};
 
-use super::start::NEW_LOG;
 use super::start::cluster_file::ClusterFile;
-
-/// The directory of the new log while it is written. Then it becomes [`NEW_LOG`].
-const UNFINISHED: &str = "log.tmp";
+use super::start::{NEW_LOG, UNFINISHED_LOG};
 
 /// What can be saved of a data directory, which stays locked until this is dropped.
 pub struct Salvage {
@@ -125,7 +122,7 @@ impl Salvage {
     /// A disk error. No file is lost, and it can be run again.
     pub async fn run(self, commands: Vec<MetaCommand>) -> Result<PathBuf, StartError> {
         let LocalOptions { disk, clock, data_dir: dir, .. } = &self.options;
-        let [unfinished, finished] = [UNFINISHED, NEW_LOG].map(|name| dir.join(name));
+        let [unfinished, finished] = [UNFINISHED_LOG, NEW_LOG].map(|name| dir.join(name));
         check_movable(dir, &log_dir(dir))?;
         for (shard, _) in
             (0..).zip(&self.shards).filter(|(_, of)| of.damage.is_some() || !of.unused.is_empty())

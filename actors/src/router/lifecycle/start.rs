@@ -41,6 +41,8 @@ use cluster_file::ClusterFile;
 
 /// Where a salvage has the log that is about to replace the old one.
 pub(super) const NEW_LOG: &str = "log.new";
+/// Where it writes that log first.
+pub(super) const UNFINISHED_LOG: &str = "log.tmp";
 /// Name of the root of the supervision tree.
 const NODE: &str = "node";
 /// Size of the cache for recent log entries, in bytes. Entries are read soon after they are
@@ -76,9 +78,10 @@ impl Opened {
             )),
             error => error.into(),
         })?;
-        // A later salvage must not finish one that was interrupted before this start.
-        let outdated = options.data_dir.join(NEW_LOG);
-        if options.disk.exists(&outdated) {
+        // A later salvage must not finish one that was interrupted before this start, and no
+        // deletion would reach the events in its files.
+        let leftovers = [NEW_LOG, UNFINISHED_LOG].map(|name| options.data_dir.join(name));
+        for outdated in leftovers.into_iter().filter(|dir| options.disk.exists(dir)) {
             std::fs::remove_dir_all(&outdated)
                 .map_err(|e| StorageError::io("remove", &outdated, e))?;
         }

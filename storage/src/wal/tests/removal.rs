@@ -138,7 +138,10 @@ fn an_old_segment_is_closed_once_and_goes_when_it_is_purged() {
     let mut opened =
         Wal::open(Arc::new(disk.clone()), clock.clone(), Path::new(DIR), ahead()).unwrap();
     opened.append_now(1, entries(1, 1, 10)).unwrap();
-    clock.0.fetch_add(SEGMENT_AGE_MAX.as_millis() as u64, std::sync::atomic::Ordering::Relaxed);
+    let age = || {
+        clock.0.fetch_add(SEGMENT_AGE_MAX.as_millis() as u64, std::sync::atomic::Ordering::Relaxed)
+    };
+    age();
     (2..=3).for_each(|index| opened.append_now(1, entries(index, index, 10)).unwrap());
     let both = segments(&disk);
     assert_eq!(both.len(), 2);
@@ -149,4 +152,10 @@ fn an_old_segment_is_closed_once_and_goes_when_it_is_purged() {
 
     opened.now(|wal, done| wal.purge(1, 1, Bytes::new(), done)).unwrap();
     assert_eq!(segments(&disk), both[1..]);
+
+    // That needs no further request.
+    opened.now(|wal, done| wal.forget(1, done)).unwrap();
+    age();
+    opened.writer.rest();
+    assert!(!segments(&disk).contains(&both[1]));
 }

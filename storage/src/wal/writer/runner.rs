@@ -85,7 +85,7 @@ fn run(mut writer: WalWriter) {
                 writer.gather(GATHER_TIME_MAX);
                 writer.step();
             }
-            Work::Idle => writer.mark(),
+            Work::Idle => writer.rest(),
             Work::Closed => break,
         }
     }
