@@ -4608,7 +4608,7 @@ export interface components {
             budget: number;
             /**
              * Format: int64
-             * @description Number of combinations of dimension values in use.
+             * @description Number of combinations of dimension values in memory. History files may have more.
              */
             cardinality: number;
             /** @description What the metric counts. */

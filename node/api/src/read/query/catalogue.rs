@@ -43,7 +43,7 @@ struct Metric {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     automatic: bool,
-    /// Number of combinations of dimension values in use.
+    /// Number of combinations of dimension values in memory. History files may have more.
     cardinality: u64,
     /// Maximum number of dimension value combinations. Additional combinations are counted together
     /// as `__other__`. For the `__other__` metric, this is the maximum number of event names per

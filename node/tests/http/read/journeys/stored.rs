@@ -344,6 +344,8 @@ async fn events_that_arrive_before_their_persons_rows_are_erased_go_too() {
     let node = TestNode::start_with(prompt).await;
     let (router, time_ms) = (&node.node().app().router, node.node().app().now_ms() - DAY_MS);
     let view = |user: &str| json!({"event": "view", "user_id": user, "timestamp": time_ms});
+    // A funnel needs all of its names.
+    send(&node, &["signup", "buy"].map(|name| json!({"event": name}))).await;
     router.tell_about_rows(Message::Hold { for_ms: 600_000 }).await.expect("all shards hold");
     assert!(node.post_json("/v1/events/forget", &json!({"users": ["ada"]})).await.is_ok());
     until_order(&node, |order| order.has_all(router.shards(), Stage::Ready)).await;
