@@ -322,7 +322,9 @@ impl Wal {
     /// Marks a group as stopped. It writes no more snapshots, so it must not count towards
     /// [`Wal::held_bytes`], but its entries are kept for repair.
     pub fn set_aside(&self, group: u16) {
-        self.shared.set_aside(group);
+        if self.shared.set_aside(group) {
+            self.update_sizes(group);
+        }
     }
 
     /// Reverses [`Wal::set_aside`].
@@ -335,9 +337,14 @@ impl Wal {
     /// free them. This is not written to disk.
     pub fn mark_saved(&self, group: u16, upto: u64) {
         if self.shared.mark_saved(group, upto) {
-            // The writer updates the sizes after each request, and a full log gets no others.
-            self.append(group, Vec::new(), Box::new(drop));
+            self.update_sizes(group);
         }
+    }
+
+    /// Queues an empty request: the writer updates the sizes after each, and a full log gets no
+    /// others.
+    fn update_sizes(&self, group: u16) {
+        self.append(group, Vec::new(), Box::new(drop));
     }
 
     pub fn stats(&self) -> WalStats {

@@ -353,8 +353,9 @@ impl Shared {
         self.state.lock().groups.get_mut(&group).is_some_and(|index| index.mark_saved(upto))
     }
 
-    pub fn set_aside(&self, group: u16) {
-        self.state.lock().aside.insert(group);
+    /// Returns whether the group was not set aside before.
+    pub fn set_aside(&self, group: u16) -> bool {
+        self.state.lock().aside.insert(group)
     }
 
     pub fn take_up(&self, group: u16) {

@@ -111,6 +111,7 @@ impl LocalShards {
         running.parts.replica.trigger_snapshot();
         let _ = tokio::time::timeout(SNAPSHOT_TIME_MAX, running.parts.replica.wait_for_snapshot())
             .await;
+        running.parts.snapshots.release_log();
         self.end_replica(shard, &running).await;
         self.inner.log.set_aside(shard.0);
     }

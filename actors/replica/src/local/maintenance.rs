@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::MetricKind;
+use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
-use tallymesh_storage::wal::Wal;
+use tallymesh_storage::wal::{Pin, Wal};
 use tallymesh_storage::{Obstacle, buffers};
 use tallymesh_supervision::{Context, Supervisor};
 
@@ -64,7 +65,7 @@ pub fn start(
 
 struct Maintenance {
     shards: Replicas,
-    /// Stopped shards, whose log entries do not count towards the limit.
+    /// Stopped and closed shards, whose log entries do not count towards the limit.
     set_aside: HashSet<u16>,
     wal: Wal,
     log_space: LogSpaceLimiter,
@@ -141,6 +142,23 @@ impl Maintenance {
         self.disk.space(&self.dir).map_or(u64::MAX, |space| space.free_bytes)
     }
 
+    /// Deals with the shards that hold back the log although a snapshot would not help.
+    fn unpin(&mut self, pins: &[Pin], running: &[Arc<Shard>]) {
+        // The metadata group has a higher number, and looks after itself.
+        for pin in pins.iter().filter(|pin| usize::from(pin.group) < SHARDS_MAX) {
+            let Some(shard) = running.iter().find(|shard| shard.parts.id.0 == pin.group) else {
+                // Its replica has moved away before the last start.
+                self.set_aside.insert(pin.group);
+                self.wal.set_aside(pin.group);
+                continue;
+            };
+            let status = shard.parts.replica.status();
+            if status.applied_index <= status.snapshot_index {
+                shard.parts.snapshots.release_log();
+            }
+        }
+    }
+
     fn schedule_snapshots(&mut self, now: Duration) {
         let (stopped, running): (Vec<_>, Vec<_>) =
             self.shards.running().into_iter().partition(|shard| shard.parts.stop.get().is_some());
@@ -158,14 +176,7 @@ impl Maintenance {
         }
         let stats = self.wal.stats();
         let pins = self.wal.pinned_by();
-        let pins_oldest = |shard: &Shard| pins.iter().any(|pin| pin.group == shard.parts.id.0);
-        for shard in running.iter().filter(|shard| pins_oldest(shard)) {
-            let status = shard.parts.replica.status();
-            // Without new entries, no further snapshot would free those that the replica has kept.
-            if status.applied_index <= status.snapshot_index {
-                shard.parts.snapshots.release_log();
-            }
-        }
+        self.unpin(&pins, &running);
         let free_bytes = self.free_bytes();
         let has_room = free_bytes >= SAVE_FREE_BYTES_MIN;
         let usage_of = |shard: &Arc<Shard>| {
@@ -178,7 +189,7 @@ impl Maintenance {
             // On a full disk, each attempt takes space from the log.
             let obstacle = shard.parts.snapshots.obstacle();
             let is_owed = obstacle.is_some_and(|(obstacle, _)| obstacle != Obstacle::DiskFull);
-            let pins_oldest = pins_oldest(shard);
+            let pins_oldest = pins.iter().any(|p| p.group == shard.parts.id.0);
             LogUsage {
                 shard: shard.parts.id,
                 live_bytes,

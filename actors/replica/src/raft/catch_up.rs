@@ -123,10 +123,10 @@ impl Purging {
     }
 
     /// Ends the task, and purges what it has kept: a closed replica has no followers.
-    pub async fn finish(self, raft: &Raft<ShardRaft>) {
+    pub async fn finish(self, raft: &Raft<ShardRaft>, snapshots: &Snapshots) {
         drop(self);
         let snapshot = raft.metrics().borrow().snapshot;
-        if let Some(target) = purge_target(snapshot.map(|id| id.index))
+        if let Some(target) = purge_target(snapshot.map(|id| id.index), snapshots)
             && raft.trigger().purge_log(target).await.is_ok()
         {
             // Requests are handled in order, whereas a shutdown would overtake the purge.
@@ -136,8 +136,8 @@ impl Purging {
 }
 
 /// The last entry that is not needed after this snapshot.
-fn purge_target(snapshot: Option<u64>) -> Option<u64> {
-    snapshot?.checked_sub(KEPT_ENTRIES)
+fn purge_target(snapshot: Option<u64>, snapshots: &Snapshots) -> Option<u64> {
+    snapshot?.checked_sub(KEPT_ENTRIES).max(snapshots.released_index().min(snapshot))
 }
 
 impl Purger {
@@ -149,8 +149,7 @@ impl Purger {
         let mut lagging = Lagging::default();
         loop {
             let purged = self.raft.metrics().borrow().purged.map(|id| id.index);
-            let target =
-                purge_target(self.snapshots.current_index()).max(self.snapshots.released_index());
+            let target = purge_target(self.snapshots.current_index(), &self.snapshots);
             let Some(target) = target.filter(|target| purged < Some(*target)) else {
                 self.snapshots.purge_due().await;
                 continue;

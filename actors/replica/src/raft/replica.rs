@@ -520,7 +520,7 @@ impl Replicator for RaftReplica {
         let purging = self.purging.lock().take().filter(|_| !self.stop.is_set());
         async move {
             if let Some(purging) = purging {
-                purging.finish(&raft).await;
+                purging.finish(&raft, &snapshots).await;
             }
             if let Err(error) = raft.shutdown().await {
                 tracing::warn!(%shard, %error, "replica did not shut down cleanly");

@@ -245,7 +245,7 @@ impl Snapshots {
 
     /// The last entry that [`Self::release_log`] has released.
     pub(crate) fn released_index(&self) -> Option<u64> {
-        self.current_index().min(*self.released.lock())
+        *self.released.lock()
     }
 
     /// Waits until a snapshot has become durable or the log was released, since the last call. For
