@@ -315,6 +315,14 @@ impl ShardState {
         self.profiles.has_unsaved_removals()
     }
 
+    /// Whether anything here may expire. Journey rows and profiles are placed by person, so a shard
+    /// can have them without any event.
+    pub fn has_data(&self) -> bool {
+        self.counters.events > 0
+            || self.profiles.stats().bytes > 0
+            || self.journeys.as_ref().is_some_and(|journeys| journeys.stats().rows > 0)
+    }
+
     pub fn stats(&self) -> ShardStats {
         ShardStats {
             applied_index: self.applied_index,

@@ -153,7 +153,7 @@ impl State {
         let now_ms = self.parts.clock.wall_ms();
         let is_due = applied.state.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
         let is_old = now_ms.saturating_sub(applied.state.log_time_ms()) >= IDLE_TICK_MS;
-        is_due || (is_old && applied.state.counters().events > 0)
+        is_due || (is_old && applied.state.has_data())
     }
 
     fn notify_drained(&mut self) {

@@ -199,7 +199,9 @@ fn extend_dedup_horizon(
     now_ms: i64,
 ) -> Option<Horizon> {
     let settings = state.settings.as_mut()?;
-    let oldest_ms = manifest.shards.iter().map(|shard| shard.log_time_ms).min()?;
+    // The time of an empty shard stands still.
+    let with_events = manifest.shards.iter().filter(|shard| shard.events > 0);
+    let oldest_ms = with_events.map(|shard| shard.log_time_ms).min()?;
     let needed_ms = horizon(settings.dedup_horizon_ms, oldest_ms, now_ms);
     let before_ms = std::mem::replace(&mut settings.dedup_horizon_ms, needed_ms);
     let is_enough = now_ms.saturating_sub_unsigned(needed_ms) < oldest_ms;

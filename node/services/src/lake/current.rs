@@ -357,7 +357,8 @@ impl Current {
         files.extend(copies.files().filter_map(|file| {
             Some((file.clone(), FileSource::Copy(written.get(&file.name)?.clone())))
         }));
-        let watermark_ms = Some(held.watermark_ms).filter(|at_ms| *at_ms > i64::MIN);
+        // The time of an empty shard stands still.
+        let watermark_ms = (held.counters.events > 0).then_some(held.watermark_ms);
         let found = Arc::new(TableSnapshot::of_shard(files, deleted, watermark_ms));
         copied.last = Arc::downgrade(&found);
         Ok(found)

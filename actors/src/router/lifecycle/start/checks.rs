@@ -100,10 +100,10 @@ pub fn check_alone(options: &NodeOptions) -> Result<(), StartError> {
 /// # Errors
 /// The clock is further ahead than the node may have been stopped for.
 pub fn check_clock(options: &NodeOptions, shards: &[&ShardParts]) -> Result<(), StartError> {
-    // Shards without events have nothing to lose, and their time stands still.
+    // Empty shards have nothing to lose, and their time stands still.
     let times_ms = shards.iter().filter_map(|shard| {
         let applied = shard.state.read();
-        (applied.state.counters().events > 0).then_some(applied.state.log_time_ms())
+        applied.state.has_data().then_some(applied.state.log_time_ms())
     });
     let Some(last_ms) = times_ms.max() else { return Ok(()) };
     let now_ms = options.clock.wall_ms();
