@@ -13,15 +13,16 @@ use tallymesh_node::backup::restore::{Restored, restore};
 use tallymesh_node::backup::seal::Seal;
 use tallymesh_node::backup::vault::{Vault, list};
 use tallymesh_node::backup::writer::Progress;
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
-use tallymesh_node::config::units::{ByteSize, Keep};
+use tallymesh_node::config::units::{ByteSize, Keep, Period};
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_storage::shard::backup::SnapshotContents;
 
-use super::harness::{TestNode, answer, in_time, run_command};
+use super::harness::{ForwardClock, TestNode, answer, in_time, run_command};
 use super::lake::{crowded, numbers, send};
 
 pub async fn back_up(node: &TestNode, order: Value) -> Value {
@@ -545,4 +546,19 @@ async fn a_node_that_a_recovery_left_behind_does_not_touch_the_backups() {
     node.restart_with(|config| config.node.data_dir = old.display().to_string()).await;
     let (code, told) = run_command(&["backup", &url.display().to_string()], &node.url("")).await;
     assert!(code != 0 && told.contains("after a recovery"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_shard_does_not_make_a_new_backup_look_old() {
+    let (clock, dir) = (ForwardClock::new(), tempfile::tempdir().expect("a directory"));
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node =
+        TestNode::start_on(machine, |config| config.retention.journeys = Keep::For(Period::ZERO))
+            .await;
+    clock.advance(10 * DAY_MS);
+    assert!(node.post_json("/v1/events", &json!({"event": "buy"})).await.is_ok());
+    let place = dir.path().join("backups");
+    back_up(&node, json!({"url": place})).await;
+    let restored = bring(&node, &place, &at(&node, &dir.path().join("restored"))).await;
+    assert!(restored.expect("restores").horizon.is_none());
 }

@@ -214,6 +214,21 @@ async fn wrong_replica_may_lead_once_too_few_others_are_left_to_contradict_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn closed_replica_purges_all_that_its_snapshot_has() {
+    let nodes = cluster_with_events().await;
+    let local = nodes[0].1.local();
+    {
+        let _closed = local.lock_replicas().await;
+        let applied = local.glance(SHARD, ShardState::applied_index);
+        local.close_replica(SHARD).await;
+        let purged = local.log().state(SHARD.0).expect("intact").purged;
+        assert!(purged.map(|(index, _)| index) >= applied);
+    }
+    until("it is opened again", || are_equal(&nodes, 100)).await;
+    futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn replica_with_damaged_files_is_rebuilt_even_without_a_majority() {
     let nodes = cluster_with_events().await;
     let (damaged, local) = (&nodes[0].1, nodes[0].1.local());

@@ -10,6 +10,7 @@ use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::{ByteSize, OrAuto};
 use tallymesh_node::config::{Config, Sources};
 use tallymesh_storage::clock::{Clock, SystemClock};
+use tallymesh_storage::wal::LogEntry;
 
 use crate::http::harness::{Answer, TestNode, check, in_time, lines, pause};
 
@@ -433,27 +434,43 @@ async fn whoever_leads_next_answers_from_the_same_files() {
     stop(&mut nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn shards_without_events_do_not_keep_the_log_from_being_truncated() {
-    let small_log = |_, config: &mut Config| {
-        (config.log.segment, config.log.max) = (ByteSize::kib(16), ByteSize::kib(128));
-        config.cluster.shards = 8;
-    };
-    let mut nodes = fleet_with(|_| Machine::this_one(), small_log).await;
-    let has_first_file = |node: &TestNode| node.dir().join("data/log/000000000001.wal").exists();
-    assert!(nodes.iter().all(has_first_file));
-    in_time("several times as many events as the log holds", async {
+fn small_log(config: &mut Config) {
+    (config.log.segment, config.log.max) = (ByteSize::kib(16), ByteSize::kib(128));
+    config.cluster.shards = 8;
+}
+
+/// Sends several times as many events as a [`small_log`] holds, all to one shard.
+async fn overfill_log(node: &TestNode) {
+    in_time("room in the log", async {
         for batch in 0..80 {
-            // They have one name and no person, so they all go to one shard.
             let events = lines(250 * batch..250 * (batch + 1)).replace("user_id", "note");
-            while !nodes[0].post_ndjson(events.clone()).await.is_ok() {
+            while !node.post_ndjson(events.clone()).await.is_ok() {
                 pause().await;
             }
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shards_without_events_do_not_keep_the_log_from_being_truncated() {
+    let mut nodes = fleet_with(|_| Machine::this_one(), |_, config| small_log(config)).await;
+    let has_first_file = |node: &TestNode| node.dir().join("data/log/000000000001.wal").exists();
+    assert!(nodes.iter().all(has_first_file));
+    overfill_log(&nodes[0]).await;
+    in_time("the first file to go", async {
         while nodes.iter().any(has_first_file) {
             pause().await;
         }
     })
     .await;
     stop(&mut nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_of_a_shard_that_is_not_here_do_not_fill_the_log() {
+    let node = TestNode::start_with(small_log).await;
+    let entry = LogEntry { index: 1, meta: Default::default(), body: Default::default() };
+    node.node().app().router.local().log().append(8, vec![entry], Box::new(drop));
+    overfill_log(&node).await;
 }

@@ -17,8 +17,9 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde_json::{Value, json};
 use tallymesh_node::config::Config;
+use tallymesh_protocol::time::{DAY_MS, rfc3339};
 
-use crate::http::harness::{Answer, TestNode, answer, in_time};
+use crate::http::harness::{Answer, ForwardClock, TestNode, answer, in_time};
 use crate::http::lake::{crowded, send};
 use crate::http::openapi::contract::Contract;
 
@@ -497,4 +498,17 @@ async fn a_node_without_the_program_says_how_to_get_it() {
             "{refused:?}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_shards_do_not_hold_back_the_watermark() {
+    let Some(mut node) = node(|_| ()).await else { return };
+    let clock = ForwardClock::new();
+    node.machine.clock = clock.clone();
+    node.restart_with(|_| ()).await;
+    clock.advance(10 * DAY_MS);
+    assert!(node.post_json("/v1/events", &json!({"event": "buy"})).await.is_ok());
+    let got = ask(&node, "select * from events").await.body;
+    let yesterday = rfc3339(node.node().app().now_ms() - DAY_MS);
+    assert!(got["receipt"]["watermark"].as_str() > Some(yesterday.as_str()), "{got}");
 }

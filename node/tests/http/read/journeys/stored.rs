@@ -383,3 +383,13 @@ async fn rows_move_while_a_backup_is_copied() {
     visit(&node, "meanwhile", app.now_ms() - DAY_MS).await;
     delivered(&node, VISIT_EVENTS).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_expire_in_shards_that_have_no_events() {
+    let (node, clock) = on_forward_clock(|_| ()).await;
+    let view = |person: u32| json!({"event": "view", "user_id": format!("u{person}")});
+    send(&node, &(0..30).map(view).collect::<Vec<_>>()).await;
+    delivered(&node, 30.0).await;
+    clock.advance(500 * DAY_MS);
+    clock.advance_during(MINUTE_MS, node.until(ROWS, |rows| rows == 0.0)).await;
+}
