@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_protocol::hash::named_shards;
+use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_storage::wal::Wal;
 use tallymesh_storage::{Obstacle, StorageError};
 
@@ -94,6 +95,20 @@ impl LocalShards {
         Some(format!(
             "{what}. Until then events are in the log alone, and are refused once that is full \
              ({why})"
+        ))
+    }
+
+    /// Says what keeps the log full, as text for operators.
+    pub fn full_log_warning(&self) -> Option<String> {
+        let is_full = self.inner.log_space.is_full();
+        let pins = is_full.then(|| self.inner.log.pinned_by()).filter(|pins| !pins.is_empty())?;
+        let groups = pins.iter().map(|pin| pin.group);
+        let shards: Vec<u16> = groups.filter(|group| usize::from(*group) < SHARDS_MAX).collect();
+        let whose =
+            if shards.is_empty() { "the metadata".to_owned() } else { named_shards(&shards) };
+        Some(format!(
+            "the log is full, so the shards that this node leads refuse events. It waits for a \
+             snapshot of {whose}; if that lasts, check the disk and that a majority of replicas runs"
         ))
     }
 

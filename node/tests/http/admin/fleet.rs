@@ -467,10 +467,31 @@ async fn shards_without_events_do_not_keep_the_log_from_being_truncated() {
     stop(&mut nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn entries_of_a_shard_that_is_not_here_do_not_fill_the_log() {
+/// Starts a node whose log has an entry of a group that nobody runs.
+async fn with_stray_entry(group: u16) -> TestNode {
     let node = TestNode::start_with(small_log).await;
     let entry = LogEntry { index: 1, meta: Default::default(), body: Default::default() };
-    node.node().app().router.local().log().append(8, vec![entry], Box::new(drop));
-    overfill_log(&node).await;
+    node.node().app().router.local().log().append(group, vec![entry], Box::new(drop));
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_of_a_shard_that_is_not_here_do_not_fill_the_log() {
+    overfill_log(&with_stray_entry(8).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_says_what_keeps_the_log_full() {
+    // No shard can have this number.
+    let node = with_stray_entry(60_000).await;
+    assert!(!node.text("/health").await.contains("the log is full"));
+    let warned = async {
+        while !node.text("/health").await.contains("waits for a snapshot of the metadata") {
+            pause().await;
+        }
+    };
+    tokio::select! {
+        () = warned => {}
+        () = overfill_log(&node) => panic!("the log took everything"),
+    }
 }
