@@ -465,6 +465,7 @@ fn the_budget_limits_keys_in_memory_and_not_those_in_files() {
         }
     }
     assert!(state.stats().keys <= KEYS_MAX);
+    assert!(state.replaced() > 0, "removed keys call for a snapshot");
     assert_eq!(state.stats().other_rows, 0, "each has its own name");
     let whole = counts(Grain::Day.floor(BASE_MS), BASE_MS + 400 * DAY_MS, Grain::Day);
     let by_page = ShardQuery { group_by: vec![DimensionRef::Index(0)], cells_max: 10_000, ..whole };

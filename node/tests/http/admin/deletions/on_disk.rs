@@ -10,6 +10,9 @@ use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 use super::send;
 use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
 
+/// Two, because the first may be found by the search that every new leader makes.
+const SECRETS: [&str; 2] = ["secret", "private"];
+
 /// Whether a file at or below `path` has `kind` in its name, and contains the text.
 fn is_in(path: &Path, kind: &str, text: &str) -> bool {
     if let Ok(entries) = std::fs::read_dir(path) {
@@ -28,15 +31,17 @@ async fn send_from(node: &TestNode, source: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_key_of_deleted_events_leaves_the_disk_and_another_gets_its_id() {
     let mut node = TestNode::start().await;
-    send_from(&node, "secret").await;
     send_from(&node, "stays").await;
-    node.take_back("/v1/events/delete", json!({"import": "secret"})).await;
-    in_time("the key to go", async {
-        while is_in(node.dir(), "keys-", "secret") {
-            pause().await;
-        }
-    })
-    .await;
+    for secret in SECRETS {
+        send_from(&node, secret).await;
+        node.take_back("/v1/events/delete", json!({"import": secret})).await;
+        in_time("the key to go", async {
+            while is_in(node.dir(), "keys-", secret) {
+                pause().await;
+            }
+        })
+        .await;
+    }
     send_from(&node, "later").await;
     node.restart_with(|_| {}).await;
     for (source, events) in [("secret", 0), ("stays", 1), ("later", 1)] {
@@ -52,9 +57,11 @@ async fn the_key_of_expired_counts_leaves_the_disk() {
     let node = TestNode::start_on(machine, |_| ()).await;
     node.set(json!({"retention.minute": "5d", "retention.hour": "5d", "retention.day": "5d"}))
         .await;
-    send_from(&node, "secret").await;
-    clock.advance(80 * DAY_MS);
-    clock.advance_until(HOUR_MS, || !is_in(node.dir(), "keys-", "secret")).await;
+    for secret in SECRETS {
+        send_from(&node, secret).await;
+        clock.advance(80 * DAY_MS);
+        clock.advance_until(HOUR_MS, || !is_in(node.dir(), "keys-", secret)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
