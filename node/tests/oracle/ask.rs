@@ -79,6 +79,12 @@ pub struct Leg<'m> {
     pub kept_from: i64,
 }
 
+impl Leg<'_> {
+    pub fn is_complete(&self) -> bool {
+        self.reading.from >= self.kept_from
+    }
+}
+
 #[derive(Debug)]
 pub struct Expected<'m> {
     pub current: Leg<'m>,
@@ -87,10 +93,7 @@ pub struct Expected<'m> {
 
 impl Expected<'_> {
     pub fn complete(&self) -> bool {
-        [Some(&self.current), self.earlier.as_ref()]
-            .into_iter()
-            .flatten()
-            .all(|query_range| query_range.reading.from >= query_range.kept_from)
+        [Some(&self.current), self.earlier.as_ref()].into_iter().flatten().all(Leg::is_complete)
     }
 
     pub fn groups(&self) -> BTreeSet<&Group> {

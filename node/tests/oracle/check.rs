@@ -107,7 +107,10 @@ impl<'a, 'm> Checker<'a, 'm> {
                     .flat_map(|step| groups.iter().map(move |g| (step, g.clone()))),
             );
         }
-        if places.is_empty() && !has_steps && self.ask.groups.is_empty() && self.expected.complete()
+        if places.is_empty()
+            && !has_steps
+            && self.ask.groups.is_empty()
+            && self.expected.current.is_complete()
         {
             places.push((0, Vec::new()));
         }
@@ -205,7 +208,7 @@ impl<'a, 'm> Checker<'a, 'm> {
             let got = &values[aggregate];
             let wrong = match query_range.cells.get(place) {
                 Some(cell) => value(aggregate, cell, got, errors),
-                None => self.blank(aggregate, got, in_future),
+                None => self.blank(aggregate, got, query_range.is_complete() && !in_future),
             };
             if let Some(wrong) = wrong {
                 let facts = self.facts(place);
@@ -218,8 +221,8 @@ impl<'a, 'm> Checker<'a, 'm> {
     }
 
     /// Checks the value of a cell without events.
-    fn blank(&self, aggregate: &str, got: &Value, in_future: bool) -> Option<String> {
-        let unknown = self.ask.fill == "null" || !self.expected.complete() || in_future;
+    fn blank(&self, aggregate: &str, got: &Value, is_known: bool) -> Option<String> {
+        let unknown = self.ask.fill == "null" || !is_known;
         let is_zero = match aggregate {
             "count" | "events" | "users" | "sessions" => !unknown,
             "sum" => !unknown && self.ask.fill == "zero",
