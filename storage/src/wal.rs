@@ -8,7 +8,8 @@
 //!
 //! **Every segment starts with a checkpoint**, which repeats the small state (vote, purge mark,
 //! last index) of every group. A segment is therefore only needed while it, or one before it, has a
-//! live entry, and an idle group does not retain old segments.
+//! live entry, and an idle group does not retain old segments. Entries that cannot be purged can be
+//! moved to a new segment ([`Wal::carry_forward`]).
 //!
 //! **There may be zeroes after the last record.** Small batches overwrite them, so that a sync need
 //! not record a new file length. When a segment is closed, it is truncated after its last record.
@@ -76,7 +77,10 @@ pub const RECORD_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a vote, a purge mark or a meta value, in bytes. It is small because every
 /// segment repeats these for every group.
 pub const SMALL_BYTES_MAX: usize = 4 << 10;
-/// Maximum size of a segment in bytes, unless a single entry is larger. Offsets have 32 bits.
+/// Maximum size of the entries that [`Wal::carry_forward`] moves, in bytes. They are in memory
+/// twice, and all groups wait while they are written.
+pub const CARRY_BYTES_MAX: u64 = 64 << 20;
+/// Upper limit of [`WalOptions::segment_bytes`]. Offsets have 32 bits.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// Age at which a segment is closed although it is not full. On a quiet node it would otherwise
 /// keep deleted and expired events for years.
@@ -251,6 +255,20 @@ impl Wal {
     /// index. The vote and the metadata are kept.
     pub fn forget(&self, group: u16, done: Done) {
         self.shared.submit(group, Op::Forget, done);
+    }
+
+    /// Writes the entries that are not [marked as saved](Wal::mark_saved) again, into a new
+    /// segment, so that they no longer keep older ones. The content of the group stays the same,
+    /// also if the power fails meanwhile. This call blocks while it reads them.
+    ///
+    /// It has no effect if entries of the group are added or removed at the same time. Besides the
+    /// errors of [`Wal::read`] and [`Wal::append`], `done` gets `Invalid` for more than
+    /// [`CARRY_BYTES_MAX`].
+    pub fn carry_forward(&self, group: u16, done: Done) {
+        match self.shared.read_to_carry(group) {
+            Ok(op) => self.shared.submit(group, op, done),
+            Err(error) => done(Err(error)),
+        }
     }
 
     pub fn vote(&self, group: u16, vote: Bytes, done: Done) {

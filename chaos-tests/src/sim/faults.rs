@@ -245,10 +245,13 @@ impl Faults {
             return;
         }
         let Some(running) = node.running() else { return };
-        for replica in running.replicas.values() {
+        for (shard, replica) in running.replicas.iter() {
             if self.random.per_mille(700) {
                 self.world.note(format_args!("n{} is asked for a snapshot", node.id));
                 replica.raft.trigger_snapshot();
+            } else {
+                self.world.note(format_args!("n{} carries its entries forward", node.id));
+                running.log.carry_forward(shard.0, Box::new(drop));
             }
         }
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::LogEntry;
-use super::format::{self, Kind, NO_GROUP, Place, RecordHead, SEGMENT_HEADER_BYTES};
+use super::format::{self, Kind, NO_GROUP, Place, RecordHead};
 use super::obstacles::Waiter;
 use crate::StorageError;
 use crate::disk::{Disk, DiskFile, temporary_name};
@@ -39,24 +39,54 @@ pub(super) fn is_temporary(name: &str) -> bool {
 /// An open segment and its length.
 pub(super) struct OpenSegment {
     pub file: Box<dyn DiskFile>,
+    /// Offset of the first record after the checkpoint.
+    pub start: u32,
     pub len: u32,
 }
 
-/// Creates a segment with its checkpoint. The file gets its name only when it is complete and
-/// synced. So a segment without a checkpoint is damaged, and a segment with a successor was synced
-/// to its end.
+/// The first bytes of a segment that does not exist yet. They reach the disk together or not at all.
+pub(super) struct Draft {
+    segment: u64,
+    bytes: Vec<u8>,
+    /// See [`OpenSegment::start`].
+    start: u32,
+}
+
+impl Draft {
+    pub fn new(segment: u64, checkpoint: &[u8]) -> Self {
+        let mut draft = Self { segment, bytes: format::segment_header(segment).to_vec(), start: 0 };
+        draft.add_checkpoint(checkpoint);
+        Self { start: draft.bytes.len() as u32, ..draft }
+    }
+
+    /// Adds a record. Whatever `head` says, it marks all before it as synced.
+    pub fn add(&mut self, head: &RecordHead, meta: &[u8], body: &[u8]) -> Place {
+        let place = Place { segment: self.segment, offset: self.bytes.len() as u32 };
+        format::encode(
+            &mut self.bytes,
+            place,
+            &RecordHead { synced: place.offset, ..*head },
+            meta,
+            body,
+        );
+        place
+    }
+
+    pub fn add_checkpoint(&mut self, checkpoint: &[u8]) {
+        self.add(&checkpoint_head(0), &[], checkpoint);
+    }
+}
+
+/// Creates a segment. The file gets its name only when all of the draft is written and synced. So a
+/// segment without a checkpoint is damaged, and a segment with a successor was synced to its end.
 pub(super) fn create(
     disk: &dyn Disk,
     dir: &Path,
-    segment: u64,
-    checkpoint: &[u8],
+    Draft { segment, bytes, start }: Draft,
     waiter: &mut Waiter,
 ) -> Result<OpenSegment, StorageError> {
     let path = path(dir, segment);
     let temporary = temporary_name(&path);
-    let mut bytes = format::segment_header(segment).to_vec();
-    let place = Place { segment, offset: SEGMENT_HEADER_BYTES as u32 };
-    format::encode(&mut bytes, place, &checkpoint_head(place.offset), &[], checkpoint);
     let mut make = || {
         let mut file = waiter.retry(&temporary, || disk.create(&temporary))?;
         waiter.retry(&temporary, || file.append(&bytes))?;
@@ -67,7 +97,7 @@ pub(super) fn create(
         Ok(file)
     };
     let file = make().map_err(|e| StorageError::io("make", &path, e))?;
-    Ok(OpenSegment { file, len: bytes.len() as u32 })
+    Ok(OpenSegment { file, start, len: bytes.len() as u32 })
 }
 
 /// The header of a checkpoint. Everything before a checkpoint is synced when it is written.

@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 use super::format::{NO_GROUP, Place};
 use super::obstacles::CurrentObstacle;
 use super::stats::{GroupStats, Pin, WalStats};
-use super::{Done, GroupState, LogEntry, WalOptions, segment};
+use super::{CARRY_BYTES_MAX, Done, GroupState, LogEntry, WalOptions, segment};
 use crate::StorageError;
 use crate::disk::Disk;
 use index::{Cache, GroupIndex, Slot};
@@ -44,6 +44,7 @@ pub(super) struct Placed {
 pub(super) struct Written {
     pub placed: Vec<Placed>,
     pub bytes: u64,
+    pub carried_bytes: u64,
     pub queue_bytes: usize,
     pub requests: u64,
 }
@@ -291,6 +292,7 @@ impl Shared {
         stats.last_batch_bytes = written.bytes;
         stats.largest_batch_bytes = stats.largest_batch_bytes.max(written.bytes);
         stats.written_bytes += written.bytes;
+        stats.carried_bytes += written.carried_bytes;
     }
 
     pub fn record_sync(&self, took: Duration) {
@@ -321,6 +323,7 @@ impl Shared {
         for index in state.groups.values_mut() {
             let kept_bytes = index.oldest_saved_segment().map_or(0, &bytes_from);
             index.catch_up_bytes = kept_bytes.saturating_sub(held_bytes);
+            index.span_bytes = index.oldest_unsaved().map_or(0, |(_, segment)| bytes_from(segment));
         }
         self.held_bytes.store(held_bytes, Ordering::Relaxed);
         state.oldest_segment = (oldest < newest).then_some(oldest);
@@ -443,6 +446,23 @@ impl Shared {
         }
     }
 
+    /// Prepares the request of [`super::Wal::carry_forward`].
+    pub fn read_to_carry(&self, group: u16) -> Result<Op, StorageError> {
+        let unsaved = self.state.lock().groups.get(&group).and_then(|index| {
+            let range = index.oldest_unsaved()?.0..index.next_index()?;
+            Some((range, index.end()?, index.live_bytes))
+        });
+        let Some((range, end, bytes)) = unsaved else { return Ok(Op::Nothing) };
+        if bytes > CARRY_BYTES_MAX {
+            return Err(StorageError::Invalid(format!(
+                "group {group}: {bytes} bytes to carry forward, at most {CARRY_BYTES_MAX}"
+            )));
+        }
+        let entries = self.read(group, range.clone(), usize::MAX, false)?;
+        let is_whole = entries.len() as u64 == range.end - range.start;
+        Ok(if is_whole { Op::Carry { from: range.start, entries, end } } else { Op::Nothing })
+    }
+
     fn find(
         &self,
         group: u16,
@@ -489,6 +509,8 @@ impl Shared {
             group,
             entries: index.entries(),
             live_bytes: index.live_bytes,
+            oldest_unsaved: index.oldest_unsaved().map(|(at, _)| at),
+            span_bytes: index.span_bytes,
             catch_up_bytes: index.catch_up_bytes,
             damage: index.damage.as_ref().map(|damage| damage.error().to_string()),
         };

@@ -19,6 +19,8 @@ pub struct WalStats {
     pub last_batch_bytes: u64,
     pub largest_batch_bytes: u64,
     pub written_bytes: u64,
+    /// The part of that which was [carried forward](super::Wal::carry_forward).
+    pub carried_bytes: u64,
     pub syncs: u64,
     pub sync_time: Duration,
     pub slowest_sync: Duration,
@@ -35,6 +37,10 @@ pub struct GroupStats {
     pub entries: Option<(u64, u64)>,
     /// Size of the live entries that are not [marked as saved](super::Wal::mark_saved), in bytes.
     pub live_bytes: u64,
+    /// Index of the first of these, once it is written.
+    pub oldest_unsaved: Option<u64>,
+    /// Size of the segments from the one with that entry on, in bytes.
+    pub span_bytes: u64,
     /// Disk space, beyond [`WalStats::held_bytes`], that the saved ones keep from being freed. All
     /// groups share the same segments, so the figure for the node is the largest of these.
     pub catch_up_bytes: u64,

@@ -11,10 +11,10 @@ use std::time::Duration;
 use super::format::{self, Kind, NO_INDEX, Place, RecordHead, record_bytes};
 use super::obstacles::Waiter;
 use super::on_disk::GroupOnDisk;
-use super::segment::{self, OpenSegment, checkpoint};
+use super::segment::{self, Draft, OpenSegment, checkpoint};
 use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
-use super::{MARK_AFTER_IDLE, SEGMENT_AGE_MAX, WalOptions};
+use super::{LogEntry, MARK_AFTER_IDLE, SEGMENT_AGE_MAX, WalOptions};
 use crate::clock::Clock;
 use crate::disk::{DIRECT_ALIGN, Disk};
 use crate::{StorageError, fail_point};
@@ -61,8 +61,6 @@ pub struct WalWriter {
     synced: u32,
     /// End of the preallocated zeroes in the open segment.
     ahead: u32,
-    /// Offset of the first record after the checkpoint of the open segment.
-    start: u32,
     /// The records that are not written yet, after `padding` bytes; see [`Self::align_buffer`].
     buffer: Vec<u8>,
     padding: usize,
@@ -94,8 +92,8 @@ impl WalWriter {
     pub(super) fn new(parts: WriterParts) -> Result<Self, StorageError> {
         let WriterParts { shared, disk, clock, dir, options, groups, closed, number } = parts;
         let mut waiter = Waiter::new(shared.obstacle.clone());
-        let checkpoint = checkpoint::encode(groups.iter());
-        let open = segment::create(disk.as_ref(), &dir, number, &checkpoint, &mut waiter)?;
+        let draft = Draft::new(number, &checkpoint::encode(groups.iter()));
+        let open = segment::create(disk.as_ref(), &dir, draft, &mut waiter)?;
         let end = open.len;
         let mut writer = Self {
             opened_at: clock.monotonic(),
@@ -112,7 +110,6 @@ impl WalWriter {
             end,
             synced: end,
             ahead: end,
-            start: end,
             buffer: Vec::new(),
             padding: 0,
             small_batches: SMALL_BATCHES_MIN,
@@ -264,6 +261,7 @@ impl WalWriter {
                 self.group(group, sequence).forget();
                 self.may_remove = true;
             }
+            Op::Carry { from, entries, .. } => self.carry(request, *from, entries, written)?,
             Op::Vote(vote) => {
                 self.record(Kind::Vote, group, sequence, 0, vote, &[], written)?;
                 self.group(group, sequence).vote = Some(vote.clone());
@@ -274,6 +272,35 @@ impl WalWriter {
             }
             Op::Nothing => {}
         }
+        Ok(())
+    }
+
+    /// Starts a segment with a truncation and the entries that it removes. In the open segment, a
+    /// power cut could keep the truncation and lose the entries.
+    fn carry(
+        &mut self,
+        request: &Request,
+        from: u64,
+        entries: &[LogEntry],
+        written: &mut Written,
+    ) -> Result<(), StorageError> {
+        let (group, mut sequence) = (request.group, request.sequence);
+        let head = |kind, index, sequence| RecordHead { kind, group, index, synced: 0, sequence };
+        let mut draft = self.draft();
+        draft.add(&head(Kind::Truncate, from, sequence), &[], &[]);
+        self.group(group, sequence).truncate(from);
+        for entry in entries {
+            sequence = sequence.wrapping_add(1);
+            let place =
+                draft.add(&head(Kind::Append, entry.index, sequence), &entry.meta, &entry.body);
+            self.group(group, sequence).append(entry.index, place.segment);
+            written.placed.push(Placed { group, sequence, entry: entry.clone(), place });
+        }
+        // Without this mark, damage to the last entry would pass for a torn write.
+        draft.add_checkpoint(&checkpoint::encode(self.groups.iter()));
+        self.roll_to(draft)?;
+        written.bytes += u64::from(self.end);
+        written.carried_bytes += u64::from(self.end);
         Ok(())
     }
 
@@ -298,7 +325,7 @@ impl WalWriter {
         written: &mut Written,
     ) -> Result<Place, StorageError> {
         let len = record_bytes(meta.len(), body.len()) as u32;
-        if self.end > self.start
+        if self.end > self.open.start
             && u64::from(self.end) + u64::from(len) > self.options.segment_bytes
         {
             self.roll()?;
@@ -334,12 +361,20 @@ impl WalWriter {
     /// Whether the open segment should be closed because of its age.
     fn is_too_old(&self, now: Duration) -> bool {
         now.saturating_sub(self.opened_at) >= SEGMENT_AGE_MAX
-            && self.end > self.start
+            && self.end > self.open.start
             && !self.is_disk_nearly_full()
     }
 
-    /// Completes and syncs the segment, and starts the next one.
+    fn draft(&self) -> Draft {
+        Draft::new(self.number + 1, &checkpoint::encode(self.groups.iter()))
+    }
+
     fn roll(&mut self) -> Result<(), StorageError> {
+        self.roll_to(self.draft())
+    }
+
+    /// Completes and syncs the segment, and starts the next one.
+    fn roll_to(&mut self, next: Draft) -> Result<(), StorageError> {
         let ahead = std::mem::replace(&mut self.ahead, u32::MAX);
         self.flush()?;
         if ahead > self.end {
@@ -347,20 +382,14 @@ impl WalWriter {
         }
         self.sync()?;
         self.release_synced();
-        let open = segment::create(
-            self.disk.as_ref(),
-            &self.dir,
-            self.number + 1,
-            &checkpoint::encode(self.groups.iter()),
-            &mut self.waiter,
-        )?;
+        let open = segment::create(self.disk.as_ref(), &self.dir, next, &mut self.waiter)?;
         self.closed.push_back(ClosedSegment {
             number: self.number,
             bytes: u64::from(self.end),
             is_bare: false,
         });
         self.number += 1;
-        (self.end, self.synced, self.ahead, self.start) = (open.len, open.len, open.len, open.len);
+        (self.end, self.synced, self.ahead) = (open.len, open.len, open.len);
         (self.open, self.opened_at) = (open, self.clock.monotonic());
         self.is_marked = true;
         self.may_remove = true;
@@ -499,7 +528,12 @@ impl WalWriter {
 
     fn report_segments(&self, removed: u64) {
         let from = |oldest: u64| {
-            self.closed.iter().filter(|s| s.number >= oldest).map(|s| s.bytes).sum::<u64>()
+            self.closed
+                .iter()
+                .rev()
+                .take_while(|s| s.number >= oldest)
+                .map(|s| s.bytes)
+                .sum::<u64>()
                 + u64::from(self.end)
         };
         let needed =

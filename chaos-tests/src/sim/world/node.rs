@@ -63,6 +63,7 @@ pub struct Running {
     pub replicas: Arc<BTreeMap<ShardId, Replica>>,
     /// Detects failed leaders, for this run of the node.
     pub losses: Arc<Mutex<FailureDetector>>,
+    pub log: Wal,
     log_space: LogSpaceLimiter,
 }
 
@@ -215,6 +216,7 @@ impl Node {
         Ok(Running {
             replicas: Arc::new(replicas),
             losses: Arc::default(),
+            log: wal.clone(),
             log_space: LogSpaceLimiter::new(wal, LOG_BYTES_MAX),
         })
     }

@@ -38,6 +38,8 @@ pub(in crate::wal) struct GroupIndex {
     pub live_bytes: u64,
     /// See [`crate::wal::GroupStats::catch_up_bytes`].
     pub catch_up_bytes: u64,
+    /// See [`crate::wal::GroupStats::span_bytes`].
+    pub span_bytes: u64,
     /// Why the group was stopped.
     pub damage: Option<Arc<Damage>>,
 }
@@ -62,6 +64,11 @@ impl GroupIndex {
     pub fn slot_of(&mut self, index: u64, sequence: u32) -> Option<&mut Slot> {
         let at = usize::try_from(index.checked_sub(self.first)?).ok()?;
         self.slots.get_mut(at).filter(|slot| slot.sequence == sequence)
+    }
+
+    /// Where the last entry is, if it is written.
+    pub fn end(&self) -> Option<Place> {
+        self.slots.back()?.place
     }
 
     /// Index and segment of the oldest entry that is written and not marked as saved.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::index::{GroupIndex, Slot};
 use crate::StorageError;
-use crate::wal::format::{NO_INDEX, record_bytes};
+use crate::wal::format::{NO_INDEX, Place, record_bytes};
 use crate::wal::{Done, LogEntry, RECORD_BYTES_MAX, SMALL_BYTES_MAX};
 
 pub(in crate::wal) enum Op {
@@ -18,6 +18,13 @@ pub(in crate::wal) enum Op {
         meta: Bytes,
     },
     Forget,
+    /// Truncates the log at `from` and appends the same entries again, atomically.
+    Carry {
+        from: u64,
+        entries: Vec<LogEntry>,
+        /// Where the group's last entry was before they were read.
+        end: Place,
+    },
     Vote(Bytes),
     Meta(Bytes),
     /// Nothing has to be written, but the callback is still called in order.
@@ -28,6 +35,7 @@ impl Op {
     pub fn records(&self) -> usize {
         match self {
             Self::Append(entries) => entries.len(),
+            Self::Carry { entries, .. } => 1 + entries.len(),
             Self::Nothing => 0,
             _ => 1,
         }
@@ -42,7 +50,8 @@ impl Op {
                 record_bytes(small.len(), 0)
             }
             Self::Truncate { .. } | Self::Forget => record_bytes(0, 0),
-            Self::Nothing => 0,
+            // Carried entries have their own limit, and must not make the queue refuse others.
+            Self::Carry { .. } | Self::Nothing => 0,
         }
     }
 }
@@ -114,6 +123,10 @@ pub(super) fn check(index: &GroupIndex, group: u16, op: Op) -> Result<Op, Storag
             (_, Some((_, last))) if *from <= last => Ok(op),
             _ => Ok(Op::Nothing),
         },
+        // Entries only change at the ends of a log, so all between are still those that were read.
+        Op::Carry { from, end, .. } if index.slot(*from).is_none() || index.end() != Some(*end) => {
+            Ok(Op::Nothing)
+        }
         Op::Purge { upto: NO_INDEX, .. } => refuse(format!("no entry has the index {NO_INDEX}")),
         Op::Forget if index.entries().is_none() && index.purged.is_none() => Ok(Op::Nothing),
         Op::Purge { upto, .. }
@@ -136,20 +149,11 @@ pub(super) fn check(index: &GroupIndex, group: u16, op: Op) -> Result<Op, Storag
 /// Updates the state that reads see.
 pub(super) fn take_effect(index: &mut GroupIndex, sequence: u32, op: &Op) {
     match op {
-        Op::Append(entries) => {
-            for (entry, nth) in entries.iter().zip(0_u32..) {
-                let (meta, body) = (entry.meta.clone(), entry.body.clone());
-                let len = record_bytes(meta.len(), body.len()) as u32;
-                index.append(
-                    entry.index,
-                    Slot {
-                        sequence: sequence.wrapping_add(nth),
-                        len,
-                        place: None,
-                        kept: Some((meta, body)),
-                    },
-                );
-            }
+        Op::Append(entries) => append(index, sequence, entries),
+        Op::Carry { from, entries, .. } => {
+            index.truncate(*from);
+            append(index, sequence.wrapping_add(1), entries);
+            index.span_bytes = 0;
         }
         Op::Truncate { from } => index.truncate(*from),
         Op::Purge { upto, meta } => index.purge(*upto, meta.clone()),
@@ -157,5 +161,14 @@ pub(super) fn take_effect(index: &mut GroupIndex, sequence: u32, op: &Op) {
         Op::Vote(vote) => index.vote = Some(vote.clone()),
         Op::Meta(meta) => index.meta = Some(meta.clone()),
         Op::Nothing => {}
+    }
+}
+
+fn append(index: &mut GroupIndex, first_sequence: u32, entries: &[LogEntry]) {
+    for (entry, nth) in entries.iter().zip(0_u32..) {
+        let sequence = first_sequence.wrapping_add(nth);
+        let len = record_bytes(entry.meta.len(), entry.body.len()) as u32;
+        let kept = Some((entry.meta.clone(), entry.body.clone()));
+        index.append(entry.index, Slot { sequence, len, place: None, kept });
     }
 }

@@ -99,6 +99,8 @@ impl Random {
 pub(super) struct Oracle {
     pub groups: BTreeMap<u16, History>,
     vote: u64,
+    /// Whether the workload also carries entries forward, which must change no group.
+    pub carries: bool,
 }
 
 impl Oracle {
@@ -106,6 +108,7 @@ impl Oracle {
         Self {
             groups: (0..GROUPS).map(|group| (group, History::new(Model::default()))).collect(),
             vote: 0,
+            carries: false,
         }
     }
 
@@ -116,6 +119,11 @@ impl Oracle {
         for _ in 0..requests {
             if opened.wal.stats().poisoned.is_some() {
                 return false;
+            }
+            if self.carries && random.below(3) == 0 {
+                let group = random.below(GROUPS.into()) as u16;
+                opened.wal.mark_saved(group, random.below(4));
+                opened.wal.carry_forward(group, Box::new(drop));
             }
             self.request(&opened.wal, &mut random);
             if random.below(3) == 0 {
@@ -211,7 +219,7 @@ impl Oracle {
         };
         Self {
             groups: self.groups.iter().map(|(group, history)| (*group, fork(history))).collect(),
-            vote: self.vote,
+            ..*self
         }
     }
 }
