@@ -1,6 +1,7 @@
 //! Periodic work for all shards of a node: runs their timers, and schedules snapshots so that the
 //! log can be truncated.
 
+mod carrier;
 mod scheduler;
 
 use std::collections::HashSet;
@@ -22,6 +23,7 @@ use super::replicas::Replicas;
 use super::{LocalOptions, disk_hangs_for};
 use crate::log_space::LogSpaceLimiter;
 use crate::shard::Shard;
+use carrier::Carrier;
 use scheduler::{CheckPace, LogUsage, SnapshotScheduler};
 
 /// Freed buffers go back to the system once nobody has needed them for one such interval.
@@ -54,6 +56,7 @@ pub fn start(
             disk: options.disk.clone(),
             dir: options.data_dir.clone(),
             scheduler: SnapshotScheduler::new(options.log_bytes_max),
+            carrier: Carrier::new(wal.clone(), options.blocking, options.log_bytes_max),
             pace: CheckPace::default(),
             log_is_full: false,
             disk_hangs: false,
@@ -73,6 +76,7 @@ struct Maintenance {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     scheduler: SnapshotScheduler,
+    carrier: Carrier,
     pace: CheckPace,
     log_is_full: bool,
     disk_hangs: bool,
@@ -178,6 +182,9 @@ impl Maintenance {
         let pins = self.wal.pinned_by();
         self.unpin(&pins, &running);
         let free_bytes = self.free_bytes();
+        let applied =
+            running.iter().map(|s| (s.parts.id.0, s.parts.replica.status().applied_index));
+        self.carrier.check(now, &applied.collect(), free_bytes);
         let has_room = free_bytes >= SAVE_FREE_BYTES_MIN;
         let usage_of = |shard: &Arc<Shard>| {
             let status = shard.parts.replica.status();

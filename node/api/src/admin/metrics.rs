@@ -503,6 +503,13 @@ fn expose_log(log: &WalStats, out: &mut Exposition) {
         log.written_bytes as f64,
     );
     out.single(
+        "tallymesh_log_carried_bytes_total",
+        Counter,
+        "Bytes copied to the end of the log because a shard cannot apply them, for example without \
+         a majority.",
+        log.carried_bytes as f64,
+    );
+    out.single(
         "tallymesh_log_group_commits_total",
         Counter,
         "Writes to the log, each with the records of any number of shards and one sync.",

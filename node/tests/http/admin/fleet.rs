@@ -467,23 +467,35 @@ async fn shards_without_events_do_not_keep_the_log_from_being_truncated() {
     stop(&mut nodes).await;
 }
 
+/// A group that is no shard, like that of the metadata.
+const NO_SHARD: u16 = 60_000;
+/// Size of an entry that takes too much of a [`small_log`] to be carried forward, in bytes.
+const TOO_LARGE_BYTES: usize = 180 << 10;
+
 /// Starts a node whose log has an entry of a group that nobody runs.
-async fn with_stray_entry(group: u16) -> TestNode {
+async fn with_stray_entry(group: u16, bytes: usize) -> TestNode {
     let node = TestNode::start_with(small_log).await;
-    let entry = LogEntry { index: 1, meta: Default::default(), body: Default::default() };
+    let entry = LogEntry { index: 1, meta: Default::default(), body: vec![0; bytes].into() };
     node.node().app().router.local().log().append(group, vec![entry], Box::new(drop));
     node
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_of_a_shard_that_is_not_here_do_not_fill_the_log() {
-    overfill_log(&with_stray_entry(8).await).await;
+    overfill_log(&with_stray_entry(8, TOO_LARGE_BYTES).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_that_are_never_applied_are_carried_forward() {
+    let node = with_stray_entry(NO_SHARD, 100).await;
+    overfill_log(&node).await;
+    assert!(node.metric("tallymesh_log_carried_bytes_total").await > 0.0);
+    assert!(!node.dir().join("data/log/000000000001.wal").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_says_what_keeps_the_log_full() {
-    // No shard can have this number.
-    let node = with_stray_entry(60_000).await;
+    let node = with_stray_entry(NO_SHARD, TOO_LARGE_BYTES).await;
     assert!(!node.text("/health").await.contains("the log is full"));
     let warned = async {
         while !node.text("/health").await.contains("waits for a snapshot of the metadata") {

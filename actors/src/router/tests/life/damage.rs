@@ -92,12 +92,14 @@ async fn log_entries_of_a_stopped_shard_do_not_block_the_others() {
     stopping.wait_for_snapshot().await;
     assert!(router.append(each_shard(10..20), TIMEOUT).await.iter().all(Result::is_ok));
     router.shutdown().await;
-    std::fs::write(dir.path().join("shards/2/snapshot"), b"damaged").expect("damage");
+    let manifest = dir.path().join("shards/2/snapshot");
+    let intact = std::fs::read(&manifest).expect("reads");
+    std::fs::write(&manifest, b"damaged").expect("damage");
 
     let router = ShardRouter::start(small()).await.expect("the others start");
     let mut sent = 20u64;
     let mut refused = 0;
-    while log_bytes(dir.path()) < 4 * LOG_BYTES_MAX {
+    while router.local().log_stats().written_bytes < 4 * LOG_BYTES_MAX {
         let part = batch(sent..sent + 500);
         let outcomes = router
             .append([0, 1, 3].map(|shard| (ShardId(shard), part.clone())).to_vec(), TIMEOUT)
@@ -124,6 +126,18 @@ async fn log_entries_of_a_stopped_shard_do_not_block_the_others() {
     assert!(router.append(vec![(ShardId(0), batch(0..20))], TIMEOUT).await[0].is_ok());
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(snapshots(&router), before, "what cannot go asks for no snapshots");
+    let shrunk = async {
+        while router.local().log_stats().disk_bytes >= 2 * LOG_BYTES_MAX {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, shrunk).await.expect("nor do they fill the disk");
+    router.shutdown().await;
+
+    std::fs::write(&manifest, intact).expect("mends");
+    let router = ShardRouter::start(small()).await.expect("start");
+    let again = router.append(each_shard(0..20), TIMEOUT).await;
+    assert!(again[2].as_ref().is_ok_and(|outcome| outcome.duplicates == 20), "{again:?}");
     router.shutdown().await;
 }
 

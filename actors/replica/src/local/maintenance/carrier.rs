@@ -1,0 +1,132 @@
+//! Moves entries that no snapshot can replace to the end of the log, so that they do not keep the
+//! files of all other shards. A group has such entries if it has lost its majority, has stopped, or
+//! has moved away. See `ops/adr/2027-01-02-carrying-entries-forward.md`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tallymesh_storage::wal::{CARRY_BYTES_MAX, GroupStats, Wal};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use crate::local::health::SAVE_FREE_BYTES_MIN;
+use crate::raft::Blocking;
+
+/// Pause before a group whose entries could not be carried is tried again.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// What each group of the node adds to the checkpoints of a new log file, generously, in bytes.
+const CHECKPOINT_BYTES: u64 = 512;
+
+pub struct Carrier {
+    wal: Wal,
+    blocking: Blocking,
+    log_bytes_max: u64,
+    /// At most one task. It returns the groups that failed.
+    running: JoinSet<Vec<u16>>,
+    failed_at: BTreeMap<u16, Duration>,
+}
+
+impl Carrier {
+    pub fn new(wal: Wal, blocking: Blocking, log_bytes_max: u64) -> Self {
+        Self { wal, blocking, log_bytes_max, running: JoinSet::new(), failed_at: BTreeMap::new() }
+    }
+
+    /// Starts to carry what is due. `applied` has the last applied entry of each running shard.
+    pub fn check(&mut self, now: Duration, applied: &BTreeMap<u16, u64>, free_bytes: u64) {
+        if let Some(Ok(failed)) = self.running.try_join_next() {
+            self.failed_at.extend(failed.into_iter().map(|group| (group, now)));
+        }
+        if !self.running.is_empty() {
+            return;
+        }
+        self.failed_at.retain(|_, at| now.saturating_sub(*at) < RETRY_AFTER);
+        let mut groups = due(&self.wal.stats().groups, applied, self.log_bytes_max, free_bytes);
+        groups.retain(|group| !self.failed_at.contains_key(group));
+        if !groups.is_empty() {
+            self.running.spawn(carry(self.wal.clone(), self.blocking, groups));
+        }
+    }
+}
+
+/// The groups whose entries should be carried now.
+fn due(
+    groups: &[GroupStats],
+    applied: &BTreeMap<u16, u64>,
+    log_bytes_max: u64,
+    free_bytes: u64,
+) -> Vec<u16> {
+    let stuck = groups.iter().filter(|g| {
+        // A replica that has applied nothing reports index 0.
+        let applied = applied.get(&g.group).copied().filter(|index| *index > 0);
+        g.oldest_unsaved > applied && g.damage.is_none() && g.live_bytes <= CARRY_BYTES_MAX
+    });
+    let checkpoints = groups.len() as u64 * CHECKPOINT_BYTES;
+    let bytes: u64 = stuck.clone().map(|g| g.live_bytes + checkpoints).sum();
+    if free_bytes < SAVE_FREE_BYTES_MIN + bytes {
+        return Vec::new();
+    }
+    // Copies make up at most half of all writes. Otherwise groups could chase each other for ever.
+    let span_bytes_max = log_bytes_max.max(2 * bytes);
+    stuck.filter(|g| g.span_bytes > span_bytes_max).map(|g| g.group).collect()
+}
+
+/// Carries one group after the other, and returns those that failed.
+async fn carry(wal: Wal, blocking: Blocking, groups: Vec<u16>) -> Vec<u16> {
+    let mut failed = Vec::new();
+    for group in groups {
+        let (wal, (sender, written)) = (wal.clone(), oneshot::channel());
+        let done = Box::new(move |outcome| drop(sender.send(outcome)));
+        let read = blocking.run(move || wal.carry_forward(group, done)).await;
+        if let Err(error) = written.await.map_or(read, |done| done.map_err(|e| e.to_string())) {
+            tracing::warn!(group, error, "old log files stay: their entries could not be copied");
+            failed.push(group);
+        }
+    }
+    failed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const MAX: u64 = 128 * MIB;
+
+    fn group(group: u16, live_mib: u64, span_mib: u64) -> GroupStats {
+        GroupStats {
+            group,
+            entries: Some((5, 9)),
+            live_bytes: live_mib * MIB,
+            oldest_unsaved: Some(5),
+            span_bytes: span_mib * MIB,
+            catch_up_bytes: 0,
+            damage: None,
+        }
+    }
+
+    #[test]
+    fn only_old_entries_that_no_snapshot_would_replace_are_carried() {
+        let groups = [
+            group(0, 1, 129),
+            group(1, 1, 129),
+            GroupStats { oldest_unsaved: Some(0), ..group(2, 1, 129) },
+            group(3, 1, 129),
+            group(4, 1, 128),
+            group(5, 65, 999),
+            GroupStats { damage: Some(String::new()), ..group(6, 1, 129) },
+        ];
+        let applied = BTreeMap::from([(0, 5), (1, 4), (2, 0)]);
+        assert_eq!(due(&groups, &applied, MAX, u64::MAX), [1, 2, 3]);
+        assert!(due(&groups, &applied, MAX, SAVE_FREE_BYTES_MIN + MIB).is_empty(), "no room");
+    }
+
+    #[test]
+    fn copies_alone_do_not_cause_more_copies() {
+        let after = |written_mib: u64| {
+            let groups = [3, 2, 1].map(|n| group(n, 50, u64::from(n) * 50 + written_mib));
+            due(&groups, &BTreeMap::new(), MAX, u64::MAX)
+        };
+        assert!(after(150).is_empty());
+        assert_eq!(after(151), [3]);
+    }
+}
