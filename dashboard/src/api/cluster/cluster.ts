@@ -35,6 +35,7 @@ export const clusterSchema = z.object({
           node: z.string(),
           role: z.enum(["leader", "follower", "learner"]),
           lag: z.number().nullable(),
+          stopped: z.string().nullable(),
         }),
       ),
       joining: z.array(z.object({ node: z.string() })),

@@ -3,6 +3,7 @@ import type { ReactNode } from "react";
 import type { Cluster, Shard } from "../../../api/cluster/cluster";
 import { SERIES_COLORS } from "../../../charts/model";
 import { number } from "../../../lib/format";
+import { lacksMajority } from "./majority";
 
 /** How long a shard is highlighted after a change of leader, in milliseconds. */
 const FRESH_MS = 15_000;
@@ -58,19 +59,23 @@ export function ShardMap({ state }: { state: Cluster }) {
   return (
     <ul aria-label="Shards and their leaders" className="grid grid-cols-4 gap-2 sm:grid-cols-8">
       {state.shards.map((s) => (
-        <Tile
-          key={s.shard}
-          shard={s}
-          color={s.leader ? colorOf(state, s.leader) : null}
-          nowMs={nowMs}
-        />
+        <Tile key={s.shard} shard={s} state={state} nowMs={nowMs} />
       ))}
     </ul>
   );
 }
 
-function Tile({ shard: s, color, nowMs }: { shard: Shard; color: string | null; nowMs: number }) {
-  const isDown = s.stopped !== null || s.leader === null;
+/** Why a shard accepts no events, or null if it does. */
+function outageOf(shard: Shard, state: Cluster): string | null {
+  if (shard.stopped !== null) return "stopped";
+  if (shard.leader === null) return "no leader";
+  return lacksMajority(shard.replicas, state.nodes) ? "no majority" : null;
+}
+
+function Tile({ shard: s, state, nowMs }: { shard: Shard; state: Cluster; nowMs: number }) {
+  const color = s.leader ? colorOf(state, s.leader) : null;
+  const outage = outageOf(s, state);
+  const isDown = outage !== null;
   const moved =
     s.last_failover && nowMs - Date.parse(s.last_failover.at) < FRESH_MS ? s.last_failover : null;
   const tone = isDown
@@ -82,8 +87,8 @@ function Tile({ shard: s, color, nowMs }: { shard: Shard; color: string | null; 
         : "border-line";
   const what = s.stopped
     ? `stopped: ${s.stopped}`
-    : s.leader === null
-      ? "no leader"
+    : isDown
+      ? `${outage}: accepts no events`
       : [
           `led by ${s.leader}`,
           `lag ${number(s.lag)}`,
@@ -103,9 +108,7 @@ function Tile({ shard: s, color, nowMs }: { shard: Shard; color: string | null; 
             <ArrowRight size={11} className="shrink-0" />
           </>
         ) : null}
-        <span className="truncate">
-          {isDown ? (s.stopped ? "stopped" : "no leader") : s.leader}
-        </span>
+        <span className="truncate">{outage ?? s.leader}</span>
       </span>
       <span aria-hidden className="block truncate text-xs text-muted">
         {s.joining.length

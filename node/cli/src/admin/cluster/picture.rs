@@ -125,7 +125,7 @@ fn cell(paint: Paint, health: Health) -> String {
         Health::Healthy => paint.green("■"),
         Health::UnderReplicated => paint.yellow("■"),
         Health::Moving => paint.cyan("◧"),
-        Health::NoLeader => paint.red("□"),
+        Health::NoLeader | Health::NoMajority => paint.red("□"),
         Health::Stopped => paint.red("✗"),
         Health::Diverged => paint.red("≠"),
     }
@@ -141,6 +141,7 @@ fn shards(cluster: &Cluster, paint: Paint) -> String {
     }
     for (health, says) in [
         (Health::NoLeader, "without a leader: they accept no events"),
+        (Health::NoMajority, "without a majority of replicas: they accept no events"),
         (Health::Stopped, "stopped: see the node's log"),
         (Health::Diverged, "with replicas that differ: see /health of their nodes"),
         (Health::UnderReplicated, "with fewer replicas than configured"),
@@ -152,7 +153,9 @@ fn shards(cluster: &Cluster, paint: Paint) -> String {
         }
         let line = format!("{} {says} ({})", those.len(), ranges(&those));
         let line = match health {
-            Health::NoLeader | Health::Stopped | Health::Diverged => paint.red(&line),
+            Health::NoLeader | Health::NoMajority | Health::Stopped | Health::Diverged => {
+                paint.red(&line)
+            }
             Health::UnderReplicated => paint.yellow(&line),
             _ => paint.cyan(&line),
         };
@@ -295,6 +298,17 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("3 with fewer replicas than configured (0, 2-3)"), "{text}");
+    }
+
+    #[test]
+    fn shards_without_a_majority_are_shown_as_down_and_fail_a_check() {
+        let mut cluster = fleet(Some("n2"), None);
+        cluster.nodes[2].alive = Some(false);
+        let text = picture(&cluster, Paint::NONE);
+        let line = "2 without a majority of replicas: they accept no events (0, 3)";
+        assert!(text.contains("□ □ □ □") && text.contains(line), "{text}");
+        let troubles = cluster.troubles().join("; ");
+        assert!(troubles.contains("0, 3 without a majority of replicas"), "{troubles}");
     }
 
     #[test]

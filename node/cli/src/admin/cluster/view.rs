@@ -173,6 +173,8 @@ pub enum Health {
     /// It is being moved to another node.
     Moving,
     NoLeader,
+    /// It has a leader, but too few working replicas to accept writes.
+    NoMajority,
     Stopped,
     /// Its replicas differ.
     Diverged,
@@ -185,6 +187,7 @@ impl Health {
             Self::UnderReplicated => "reduced",
             Self::Moving => "moving",
             Self::NoLeader => "no leader",
+            Self::NoMajority => "no majority",
             Self::Stopped => "stopped",
             Self::Diverged => "unequal",
         }
@@ -207,6 +210,12 @@ impl Node {
     }
 }
 
+impl Shard {
+    fn voters(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| replica.role.as_deref() != Some("learner"))
+    }
+}
+
 impl Cluster {
     /// Sorts nodes and replicas by name.
     pub fn sorted(mut self) -> Self {
@@ -226,6 +235,14 @@ impl Cluster {
         self.nodes.iter().any(|node| node.name == name && node.state() == State::Silent)
     }
 
+    fn is_missing(&self, replica: &Replica) -> bool {
+        replica.stopped.is_some() || self.is_silent(&replica.node)
+    }
+
+    fn working_voters(&self, shard: &Shard) -> usize {
+        shard.voters().filter(|replica| !self.is_missing(replica)).count()
+    }
+
     pub fn health(&self, shard: &Shard) -> Health {
         if shard.stopped.is_some() {
             return Health::Stopped;
@@ -233,15 +250,18 @@ impl Cluster {
         if self.live_leader(shard).is_none() {
             return Health::NoLeader;
         }
+        // A node may know the leader of a shard before it knows the replicas.
+        let voters = shard.voters().count();
+        if voters > 0 && 2 * self.working_voters(shard) <= voters {
+            return Health::NoMajority;
+        }
         if !shard.unequal.is_empty() {
             return Health::Diverged;
         }
         if !shard.joining.is_empty() || !shard.leaving.is_empty() {
             return Health::Moving;
         }
-        let is_missing =
-            |replica: &Replica| replica.stopped.is_some() || self.is_silent(&replica.node);
-        if shard.replicas.iter().any(is_missing) {
+        if shard.replicas.iter().any(|replica| self.is_missing(replica)) {
             Health::UnderReplicated
         } else {
             Health::Healthy
@@ -372,19 +392,16 @@ impl Cluster {
             }
         };
         of_shards(self.shards_in(Health::NoLeader), "without a leader: writes to them are refused");
+        of_shards(
+            self.shards_in(Health::NoMajority),
+            "without a majority of replicas: writes to them are refused",
+        );
         of_shards(self.shards_in(Health::Stopped), "stopped");
         of_shards(
             self.shards_in(Health::Diverged),
             "with replicas that differ: see /health of their nodes",
         );
-        let lacks = |shard: &&Shard| {
-            let works = |replica: &&Replica| {
-                replica.role.as_deref() != Some("learner")
-                    && replica.stopped.is_none()
-                    && !self.is_silent(&replica.node)
-            };
-            shard.replicas.iter().filter(works).count() < usize::from(self.replication)
-        };
+        let lacks = |shard: &&Shard| self.working_voters(shard) < usize::from(self.replication);
         of_shards(
             self.shards.iter().filter(lacks).map(|shard| shard.shard).collect(),
             "with fewer replicas than configured",

@@ -67,6 +67,18 @@ fn death_of_a_node_is_told_from_view_to_view() {
 }
 
 #[test]
+fn only_working_voters_make_a_majority() {
+    let mut cluster = fleet(Some("n2"), Some("n1"));
+    cluster.shards[0].replicas[2].stopped = Some("damaged".to_owned());
+    // A move must not hide the outage.
+    cluster.shards[1].replicas[2].role = Some("learner".to_owned());
+    cluster.shards[1].leaving = vec!["n2".to_owned()];
+    // Unknown replicas are not missing.
+    cluster.shards[3].replicas.clear();
+    assert_eq!(cluster.shards_in(Health::NoMajority), [0, 1]);
+}
+
+#[test]
 fn numbers_are_told_in_ranges() {
     assert_eq!(ranges(&[0, 1, 2, 5, 7, 8]), "0-2, 5, 7-8");
     assert_eq!(ranges(&[]), "");
