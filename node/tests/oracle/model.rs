@@ -155,6 +155,20 @@ impl<D> Condition<D> {
     }
 }
 
+impl Condition<Field> {
+    /// Whether an event passes this filter of a definition. There `value` is compared as a number,
+    /// while a query that filters on the dimension `value` compares text.
+    fn admits(&self, fact: &Fact) -> bool {
+        if self.dimension != Field::Value {
+            return self.passes(&self.dimension.of(fact));
+        }
+        let number = |text: &str| text.parse::<f64>().expect("a number");
+        let is_listed =
+            self.values.iter().any(|text| text.as_deref().map(number) == fact.value.number);
+        is_listed != self.negated
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Metric {
     pub name: String,
@@ -217,8 +231,7 @@ impl Metric {
     }
 
     fn counts(&self, fact: &Fact) -> bool {
-        self.events.contains(&fact.name.as_str())
-            && self.conditions.iter().all(|c| c.passes(&c.dimension.of(fact)))
+        self.events.contains(&fact.name.as_str()) && self.conditions.iter().all(|c| c.admits(fact))
     }
 }
 
@@ -387,4 +400,17 @@ impl<'m> Cell<'m> {
         }
         self.facts.push(counted.fact);
     }
+}
+
+#[test]
+fn a_definition_compares_values_as_numbers() {
+    let mut fact = Fact::default();
+    fact.value.text = Some("1.0".to_owned());
+    fact.value.number = Some(1.0);
+    let admits = |text: Option<&str>, negated| {
+        let values = vec![text.map(str::to_owned)];
+        Condition { dimension: Field::Value, negated, values, like: None }.admits(&fact)
+    };
+    assert!(admits(Some("1"), false) && !admits(Some("1"), true));
+    assert!(!admits(Some("0.1"), false) && !admits(None, false));
 }
