@@ -108,8 +108,9 @@ pub enum Move {
     /// Deletes windows of a grain before the end of their retention, because the disk is full.
     #[serde(rename = "give_up")]
     EvictWindows { grain: Grain, before_ms: i64 },
-    /// Removes unused keys, so that their ids can be reused. From this entry on, the shard records
-    /// which keys are used, in preparation for the next removal.
+    /// Removes unused keys, so that their ids can be reused. This takes two entries: an empty list
+    /// starts recording which keys are used; the next list ends the recording, and its keys are
+    /// removed unless they were used in between.
     Forget { keys: Vec<u32> },
     /// Replaces the raw events with numbers less than `below` by these files. Events that were
     /// deleted or have expired are left out.
