@@ -390,9 +390,11 @@ fn summary(parts: &[ShardPart], rows: u64, files: u64, bytes: u64) -> Map<String
         ("total-equality-deletes", "0".to_owned()),
     ];
     let of_shard = |part: &ShardPart| {
+        // The time of a shard without events stands still.
+        let watermark = (part.events > 0).then(|| rfc3339(part.watermark_ms));
         let facts = json!({
             "applied_index": part.applied_index,
-            "watermark": rfc3339(part.watermark_ms),
+            "watermark": watermark,
             "events": part.events,
             "id_sum": format!("{:016x}", part.id_sum),
         });

@@ -62,6 +62,15 @@ fn a_version_is_written_only_if_files_changed() {
     assert_eq!((shard, &summary["total-records"]), (right, &json!("21")));
 }
 
+#[test]
+fn a_shard_without_events_has_no_watermark() {
+    let parts = [part(0, &["a"]), ShardPart { events: 0, ..part(1, &[]) }];
+    let first = table().next(&parts, &PropertyColumns::default(), NOW_MS).expect("there was none");
+    let facts = &first.metadata["snapshots"][0]["summary"]["tallymesh.shard.1"];
+    let facts: Value = serde_json::from_str(facts.as_str().expect("text")).expect("JSON");
+    assert_eq!(facts.get("watermark"), Some(&Value::Null));
+}
+
 /// A shard with a file for each of these minutes, and a copy of the newest data.
 fn long_part(minutes: std::ops::Range<i64>, copy: &str) -> ShardPart {
     let mut part = part(0, &[&format!("events/recent/{copy}")]);
