@@ -373,13 +373,25 @@ async fn place_shards(cluster: &Cluster, meta: &MetaGroup, mut availability: Nod
 #[derive(Default)]
 struct Progress {
     moving: BTreeSet<u16>,
-    /// Shards without a known leader.
+    /// Shards without a known leader that has a majority. They cannot move, and so must not count
+    /// towards [`COPIES_AT_ONCE`].
     leaderless: BTreeSet<u16>,
+}
+
+impl Progress {
+    /// `led` is what the shard's leader reports: whether it has a majority, and the voters.
+    fn note(&mut self, shard: u16, wanted: &BTreeSet<u64>, led: Option<(bool, BTreeSet<u64>)>) {
+        match led {
+            Some((false, _)) | None => drop(self.leaderless.insert(shard)),
+            Some((_, voters)) if voters == *wanted => {}
+            Some(_) => drop(self.moving.insert(shard)),
+        }
+    }
 }
 
 impl Cluster {
     fn progress(&self, state: &MetaState) -> Progress {
-        let (mut progress, now) = (Progress::default(), self.now());
+        let (mut progress, connected, now) = (Progress::default(), self.connected(), self.now());
         for (shard, placement) in state.placement.iter().enumerate() {
             let shard = shard as u16;
             let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
@@ -387,19 +399,13 @@ impl Cluster {
                 .replica(ShardId(shard))
                 .map(|replica| replica.group())
                 .filter(|group| group.leads);
-            let voters: Option<BTreeSet<u64>> = match local {
-                Some(group) => Some(group.voters),
-                None => self
-                    .inner
-                    .leaders
-                    .of(shard, now)
-                    .map(|heard| heard.lead.voters.into_iter().collect()),
+            let led = match local {
+                Some(group) => Some((has_quorum(&group.voters, &connected), group.voters)),
+                None => self.inner.leaders.of(shard, now).map(|heard| {
+                    (heard.lead.has_majority, heard.lead.voters.into_iter().collect())
+                }),
             };
-            match voters {
-                Some(voters) if voters == wanted => {}
-                Some(_) => drop(progress.moving.insert(shard)),
-                None => drop(progress.leaderless.insert(shard)),
-            }
+            progress.note(shard, &wanted, led);
         }
         progress
     }
@@ -450,6 +456,19 @@ mod tests {
             "another leader may have dropped them"
         );
         assert!(!pending_settings.is_pending(ShardId(5), &at(7, 119)), "another shard");
+    }
+
+    #[test]
+    fn a_shard_without_a_majority_is_not_moved_and_holds_up_no_other_move() {
+        let (placed, other) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5]));
+        let mut progress = Progress::default();
+        for (shard, has_majority, voters) in
+            [(0, true, &placed), (1, true, &other), (2, false, &placed), (3, false, &other)]
+        {
+            progress.note(shard, &placed, Some((has_majority, voters.clone())));
+        }
+        assert_eq!(progress.moving, BTreeSet::from([1]));
+        assert_eq!(progress.leaderless, BTreeSet::from([2, 3]));
     }
 
     #[test]
