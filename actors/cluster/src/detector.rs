@@ -248,6 +248,7 @@ pub async fn heartbeats(cluster: Cluster, mut context: Context) {
     while context.wait(tick.tick()).await.is_some() {
         let members = cluster.connected().into_iter().filter(|member| *member != cluster.inner.me);
         join_all(members.map(|member| send_heartbeat(&cluster, member))).await;
+        cluster.note_outages();
     }
 }
 

@@ -104,6 +104,8 @@ struct Inner {
     clocks: Clocks,
     /// For each group that this node leads: the term, and the time at which it became leader.
     leading: RwLock<BTreeMap<ShardId, (u64, Duration)>>,
+    /// Since when each shard that is down has been so, in monotonic time.
+    down_since: RwLock<BTreeMap<ShardId, Duration>>,
     /// Leadership transfers under way, with their deadlines.
     transfers: RwLock<BTreeMap<ShardId, Duration>>,
     failovers: RwLock<Failovers>,

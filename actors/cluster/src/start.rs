@@ -297,6 +297,7 @@ pub async fn start(
         leaders: Leaders::default(),
         clocks,
         leading: Default::default(),
+        down_since: Default::default(),
         transfers: Default::default(),
         failovers: Default::default(),
         store_checks: Default::default(),

@@ -59,7 +59,7 @@ impl ShardRouter {
     /// Appends each part (an encoded [`tallymesh_protocol::event::batch::ShardBatch`]) to its
     /// shard, and waits until all are durable and applied, or have failed. The results have the
     /// order of `parts`. Nothing is sent unless every working shard that this node leads has space
-    /// for its part.
+    /// for its part. A part fails at once if its shard has already been down for `timeout`.
     pub async fn append(&self, parts: Vec<(ShardId, Bytes)>, timeout: Duration) -> Vec<Outcome> {
         self.append_as(self.request_number(), parts, timeout).await
     }
@@ -103,8 +103,16 @@ impl ShardRouter {
         };
         // A part is identified by its position, because several may be for one shard.
         let requests = parts.iter().map(|part| part.shard).enumerate();
+        // A request keeps its memory while it waits. If each one waited for a shard that is down,
+        // none would be left for requests to the other shards.
+        let (down, requests): (Vec<_>, Vec<_>) =
+            requests.partition(|(_, shard)| cluster.has_been_down_for(*shard, timeout));
         let mut rounds =
             Rounds::<usize, Outcome>::new(requests, Backoff::append(), deadline, deadline);
+        for (at, shard) in down {
+            let detail = "it has no leader with a majority".to_owned();
+            rounds.answers.insert(at, Err(AppendError::Unreachable { shard, detail }));
+        }
         let mut is_first = true;
         while let Some(Round { here, there, nowhere }) = rounds
             .next_round(|shard| cluster.route(shard), |outcome| is_temporary(outcome, began))

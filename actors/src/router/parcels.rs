@@ -193,7 +193,14 @@ impl ShardRouter {
 
     /// Sends the oldest parcels of a shard. Each must have reached all shards before the next one
     /// is sent, because a shard takes anything older than its last piece for a repetition.
-    async fn deliver(&self, shard: ShardId) -> Result<(), String> {
+    pub(super) async fn deliver(&self, shard: ShardId) -> Result<(), String> {
+        // Each attempt would write the same pieces to the logs of all other shards again.
+        let is_down = |to: &ShardId| {
+            self.cluster().is_some_and(|cluster| cluster.has_been_down_for(*to, PAUSE_FAILED))
+        };
+        if let Some(down) = (0..self.shards()).map(ShardId).find(is_down) {
+            return Err(format!("shard {down} has no leader with a majority"));
+        }
         let until = Instant::now() + SEND_TIME_MAX;
         let sealed = self.look(shard, until, |state| state.sealed_parcels(PARCELS_AT_ONCE)).await;
         let Some((generation, parcels)) = sealed.map_err(|problem| problem.detail)? else {

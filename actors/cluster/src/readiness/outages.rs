@@ -1,0 +1,39 @@
+//! Tracks which shards are down, and since when, so that work on the others does not wait for them.
+
+use std::time::Duration;
+
+use tallymesh_protocol::hash::ShardId;
+
+use crate::detector::has_majority;
+use crate::{Cluster, Route};
+
+impl Cluster {
+    /// Whether this node has no connection to a leader of the shard, or that leader has none to a
+    /// majority. Unlike with [`Self::reaches_leader`], a slow leader is good enough.
+    pub fn is_down(&self, shard: ShardId) -> bool {
+        match self.route(shard) {
+            Route::Here => self
+                .replica(shard)
+                .is_none_or(|replica| !has_majority(&replica.group(), &self.connected())),
+            Route::There(leader) => {
+                let heard = self.inner.leaders.of(shard.0, self.now());
+                !self.connected().contains(&leader)
+                    || heard.is_some_and(|heard| heard.leader == leader && !heard.lead.has_majority)
+            }
+            Route::Nowhere => true,
+        }
+    }
+
+    /// Whether the shard is down now, and has been for at least `time`. Cheap if it has not.
+    pub fn has_been_down_for(&self, shard: ShardId, time: Duration) -> bool {
+        let since = self.inner.down_since.read().get(&shard).copied();
+        since.is_some_and(|since| self.now().saturating_sub(since) >= time) && self.is_down(shard)
+    }
+
+    pub(crate) fn note_outages(&self) {
+        let (before, now) = (self.inner.down_since.read().clone(), self.now());
+        let down = (0..self.local().count()).map(ShardId).filter(|shard| self.is_down(*shard));
+        let since = down.map(|shard| (shard, before.get(&shard).copied().unwrap_or(now))).collect();
+        *self.inner.down_since.write() = since;
+    }
+}
