@@ -39,6 +39,9 @@ const SNAPSHOT_WARNING_BYTES: usize = MESSAGE_BYTES_MAX / 5 * 4;
 /// Number of entries between snapshots. It is small so that this group never keeps the shared log
 /// from being truncated.
 const SAVE_EVERY_ENTRIES: u64 = 16;
+/// A leader with this many undecided entries takes no more. Without a majority, every retry of
+/// every node would add one to the shared log, and all would take effect much later.
+const UNDECIDED_ENTRIES_MAX: u64 = 64;
 /// How long to wait for this node to apply a command that another node committed as leader.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Timeout for proposals on a node without peers. It is generous, because such a node waits only
@@ -405,6 +408,12 @@ impl MetaGroup {
         if let Some(obstacle) = self.wal.obstacle() {
             // Otherwise the command would take effect long after its sender has given up.
             return Err(ReplicatorError::Stopped(log_waits(obstacle)));
+        }
+        let group = RaftReplica::group_of(&self.raft());
+        let undecided = group.last_log_index.saturating_sub(self.applied_index());
+        if group.leads && !self.is_alone && undecided >= UNDECIDED_ENTRIES_MAX {
+            let why = format!("{undecided} earlier changes are still waiting for a majority");
+            return Err(ReplicatorError::Stopped(why));
         }
         let command = match encode(command) {
             Ok(command) => command,

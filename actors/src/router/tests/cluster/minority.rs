@@ -30,3 +30,19 @@ async fn nothing_is_sent_to_a_shard_that_has_long_been_down() {
     assert_eq!(delivered, Err("shard 0 has no leader with a majority".to_owned()));
     router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_do_not_grow_the_metadata_log_without_end() {
+    let (router, cluster, _dir) = survivor().await;
+    let meta = cluster.meta().expect("a member");
+    for attempt in 0..u32::MAX {
+        let command = MetaCommand::EvictRawEvents { before_ms: 0 };
+        let proposed = meta.propose(command, Duration::from_millis(10)).await;
+        let why = proposed.expect_err("there is no majority").to_string();
+        if why.contains("earlier changes are still waiting") {
+            break;
+        }
+        assert!(attempt < 2_000, "the log takes more and more: {why}");
+    }
+    router.shutdown().await;
+}
