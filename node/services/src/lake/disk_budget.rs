@@ -38,7 +38,7 @@ use super::tables;
 use crate::config::Config;
 use crate::node::pause;
 pub(super) use store_disk::has_evicted;
-use store_disk::{Shortage, replicas_have_evicted, stored_bytes};
+use store_disk::{Shortage, status_after_eviction, stored_bytes};
 
 /// How often to check the disk.
 const CHECK_EVERY_MS: i64 = 60_000;
@@ -277,12 +277,13 @@ impl DiskBudget {
         }
         // A replica that lags, or has no room to write the last step to its log, still counts what
         // has been deleted, and would ask for more and more.
-        if !replicas_have_evicted(router, &shards)
-            || self.over_while(&router.status(), 0, unfreed_bytes) != Some(over)
-        {
+        let Some(shards) = status_after_eviction(router) else { return };
+        if self.over_while(&shards, 0, unfreed_bytes) != Some(over) {
             return;
         }
-        if self.drop_raw_events(router, with_stored, now_ms).await {
+        if has_much_raw(&shards, with_stored)
+            && self.drop_raw_events(router, with_stored, now_ms).await
+        {
             return;
         }
         let evicted = router.agreed().state().evicted;
@@ -383,10 +384,10 @@ impl DiskBudget {
         }
     }
 
-    /// Deletes the oldest raw events, unless they take too little space for that to help. Returns
-    /// whether it is their turn, in which case no windows may be deleted.
+    /// Deletes the oldest raw events. Returns whether it is their turn, in which case no windows
+    /// may be deleted.
     async fn drop_raw_events(&self, router: &ShardRouter, with_stored: bool, now_ms: i64) -> bool {
-        if !router.knows_raw() || !has_much_raw(&router.status(), with_stored) {
+        if !router.knows_raw() {
             return false;
         }
         let Some(oldest_ms) = router.local().oldest_raw_ms(with_stored) else { return false };

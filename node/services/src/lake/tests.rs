@@ -9,6 +9,7 @@ mod erasure;
 mod fetching;
 mod losses;
 mod maintenance;
+mod minority;
 pub(super) mod presence;
 mod sweeps;
 mod uploads;

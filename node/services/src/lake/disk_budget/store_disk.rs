@@ -112,11 +112,22 @@ pub fn has_evicted(router: &ShardRouter) -> impl FnOnce(&ShardState) -> bool + S
     }
 }
 
-/// Whether [`has_evicted`] holds for all replicas on this node.
-pub(super) fn replicas_have_evicted(router: &ShardRouter, shards: &[ShardStatus]) -> bool {
-    shards.iter().filter(|shard| is_running(shard)).all(|shard| {
-        router.local().glance(ShardId(shard.shard), has_evicted(router)) != Some(false)
-    })
+/// The status of the shards once [`has_evicted`] holds for all replicas on this node. Those that
+/// lag because their shard is down are left out: waiting for them would let the disk fill up, and
+/// counting them would delete too much from the others.
+pub(super) fn status_after_eviction(router: &ShardRouter) -> Option<Vec<ShardStatus>> {
+    let lagging: Vec<ShardId> = router
+        .status()
+        .into_iter()
+        .filter(is_running)
+        .map(|status| ShardId(status.shard))
+        .filter(|shard| router.local().glance(*shard, has_evicted(router)) == Some(false))
+        .collect();
+    let is_down = |shard: &ShardId| router.cluster().is_some_and(|its| its.is_down(*shard));
+    // Read again, because a replica may have caught up just now.
+    let mut shards = router.status();
+    shards.retain(|status| !lagging.contains(&ShardId(status.shard)));
+    lagging.iter().all(is_down).then_some(shards)
 }
 
 fn is_running(shard: &ShardStatus) -> bool {
