@@ -6,4 +6,5 @@ mod lost_nodes;
 mod majority;
 mod moved_shards;
 mod returning_nodes;
+mod shared_log;
 mod unknown_peers;
