@@ -338,7 +338,8 @@ impl Wal {
     }
 
     /// Marks a group as stopped. It writes no more snapshots, so it must not count towards
-    /// [`Wal::held_bytes`], but its entries are kept for repair.
+    /// [`Wal::held_bytes`], but its entries are kept for repair. None of them counts as saved,
+    /// because nobody will purge them.
     pub fn set_aside(&self, group: u16) {
         if self.shared.set_aside(group) {
             self.update_sizes(group);

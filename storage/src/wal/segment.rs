@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::LogEntry;
-use super::format::{self, Kind, NO_GROUP, Place, RecordHead};
+use super::format::{self, Kind, NO_GROUP, Place, RecordHead, SEGMENT_HEADER_BYTES};
 use super::obstacles::Waiter;
 use crate::StorageError;
 use crate::disk::{Disk, DiskFile, temporary_name};
@@ -39,8 +39,6 @@ pub(super) fn is_temporary(name: &str) -> bool {
 /// An open segment and its length.
 pub(super) struct OpenSegment {
     pub file: Box<dyn DiskFile>,
-    /// Offset of the first record after the checkpoint.
-    pub start: u32,
     pub len: u32,
 }
 
@@ -48,32 +46,19 @@ pub(super) struct OpenSegment {
 pub(super) struct Draft {
     segment: u64,
     bytes: Vec<u8>,
-    /// See [`OpenSegment::start`].
-    start: u32,
 }
 
 impl Draft {
     pub fn new(segment: u64, checkpoint: &[u8]) -> Self {
-        let mut draft = Self { segment, bytes: format::segment_header(segment).to_vec(), start: 0 };
-        draft.add_checkpoint(checkpoint);
-        Self { start: draft.bytes.len() as u32, ..draft }
+        let mut draft = Self { segment, bytes: format::segment_header(segment).to_vec() };
+        draft.add(&checkpoint_head(SEGMENT_HEADER_BYTES as u32), &[], checkpoint);
+        draft
     }
 
-    /// Adds a record. Whatever `head` says, it marks all before it as synced.
     pub fn add(&mut self, head: &RecordHead, meta: &[u8], body: &[u8]) -> Place {
         let place = Place { segment: self.segment, offset: self.bytes.len() as u32 };
-        format::encode(
-            &mut self.bytes,
-            place,
-            &RecordHead { synced: place.offset, ..*head },
-            meta,
-            body,
-        );
+        format::encode(&mut self.bytes, place, head, meta, body);
         place
-    }
-
-    pub fn add_checkpoint(&mut self, checkpoint: &[u8]) {
-        self.add(&checkpoint_head(0), &[], checkpoint);
     }
 }
 
@@ -82,7 +67,7 @@ impl Draft {
 pub(super) fn create(
     disk: &dyn Disk,
     dir: &Path,
-    Draft { segment, bytes, start }: Draft,
+    Draft { segment, bytes }: Draft,
     waiter: &mut Waiter,
 ) -> Result<OpenSegment, StorageError> {
     let path = path(dir, segment);
@@ -97,7 +82,7 @@ pub(super) fn create(
         Ok(file)
     };
     let file = make().map_err(|e| StorageError::io("make", &path, e))?;
-    Ok(OpenSegment { file, start, len: bytes.len() as u32 })
+    Ok(OpenSegment { file, len: bytes.len() as u32 })
 }
 
 /// The header of a checkpoint. Everything before a checkpoint is synced when it is written.

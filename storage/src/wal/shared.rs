@@ -353,12 +353,16 @@ impl Shared {
     }
 
     pub fn mark_saved(&self, group: u16, upto: u64) -> bool {
-        self.state.lock().groups.get_mut(&group).is_some_and(|index| index.mark_saved(upto))
+        let mut state = self.state.lock();
+        !state.aside.contains(&group)
+            && state.groups.get_mut(&group).is_some_and(|index| index.mark_saved(upto))
     }
 
     /// Returns whether the group was not set aside before.
     pub fn set_aside(&self, group: u16) -> bool {
-        self.state.lock().aside.insert(group)
+        let mut state = self.state.lock();
+        state.groups.entry(group).and_modify(GroupIndex::unmark_saved);
+        state.aside.insert(group)
     }
 
     pub fn take_up(&self, group: u16) {
@@ -512,6 +516,7 @@ impl Shared {
             oldest_unsaved: index.oldest_unsaved().map(|(at, _)| at),
             span_bytes: index.span_bytes,
             catch_up_bytes: index.catch_up_bytes,
+            is_set_aside: state.aside.contains(&group),
             damage: index.damage.as_ref().map(|damage| damage.error().to_string()),
         };
         WalStats {

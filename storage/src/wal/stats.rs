@@ -44,6 +44,8 @@ pub struct GroupStats {
     /// Disk space, beyond [`WalStats::held_bytes`], that the saved ones keep from being freed. All
     /// groups share the same segments, so the figure for the node is the largest of these.
     pub catch_up_bytes: u64,
+    /// See [`super::Wal::set_aside`].
+    pub is_set_aside: bool,
     /// Why the group was stopped at recovery.
     pub damage: Option<String>,
 }

@@ -61,6 +61,8 @@ pub struct WalWriter {
     synced: u32,
     /// End of the preallocated zeroes in the open segment.
     ahead: u32,
+    /// Offset of the first record after the checkpoint of the open segment.
+    start: u32,
     /// The records that are not written yet, after `padding` bytes; see [`Self::align_buffer`].
     buffer: Vec<u8>,
     padding: usize,
@@ -110,6 +112,7 @@ impl WalWriter {
             end,
             synced: end,
             ahead: end,
+            start: end,
             buffer: Vec::new(),
             padding: 0,
             small_batches: SMALL_BATCHES_MIN,
@@ -275,7 +278,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Starts a segment with a truncation and the entries that it removes. In the open segment, a
+    /// Writes a segment with a truncation and the entries that it removes. In the open segment, a
     /// power cut could keep the truncation and lose the entries.
     fn carry(
         &mut self,
@@ -296,12 +299,11 @@ impl WalWriter {
             self.group(group, sequence).append(entry.index, place.segment);
             written.placed.push(Placed { group, sequence, entry: entry.clone(), place });
         }
-        // Without this mark, damage to the last entry would pass for a torn write.
-        draft.add_checkpoint(&checkpoint::encode(self.groups.iter()));
         self.roll_to(draft)?;
         written.bytes += u64::from(self.end);
         written.carried_bytes += u64::from(self.end);
-        Ok(())
+        // In the last segment, damage to the entries could pass for a torn write.
+        self.roll()
     }
 
     fn group(&mut self, group: u16, sequence: u32) -> &mut GroupOnDisk {
@@ -325,7 +327,7 @@ impl WalWriter {
         written: &mut Written,
     ) -> Result<Place, StorageError> {
         let len = record_bytes(meta.len(), body.len()) as u32;
-        if self.end > self.open.start
+        if self.end > self.start
             && u64::from(self.end) + u64::from(len) > self.options.segment_bytes
         {
             self.roll()?;
@@ -361,7 +363,7 @@ impl WalWriter {
     /// Whether the open segment should be closed because of its age.
     fn is_too_old(&self, now: Duration) -> bool {
         now.saturating_sub(self.opened_at) >= SEGMENT_AGE_MAX
-            && self.end > self.open.start
+            && self.end > self.start
             && !self.is_disk_nearly_full()
     }
 
@@ -389,7 +391,7 @@ impl WalWriter {
             is_bare: false,
         });
         self.number += 1;
-        (self.end, self.synced, self.ahead) = (open.len, open.len, open.len);
+        (self.end, self.synced, self.ahead, self.start) = (open.len, open.len, open.len, open.len);
         (self.open, self.opened_at) = (open, self.clock.monotonic());
         self.is_marked = true;
         self.may_remove = true;

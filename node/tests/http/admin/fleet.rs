@@ -470,7 +470,7 @@ async fn shards_without_events_do_not_keep_the_log_from_being_truncated() {
 /// A group that is no shard, like that of the metadata.
 const NO_SHARD: u16 = 60_000;
 /// Size of an entry that takes too much of a [`small_log`] to be carried forward, in bytes.
-const TOO_LARGE_BYTES: usize = 180 << 10;
+const TOO_LARGE_BYTES: usize = 210 << 10;
 
 /// Starts a node whose log has an entry of a group that nobody runs.
 async fn with_stray_entry(group: u16, bytes: usize) -> TestNode {

@@ -94,6 +94,11 @@ impl GroupIndex {
         self.saved > before
     }
 
+    pub fn unmark_saved(&mut self) {
+        let saved = self.slots.iter().take(std::mem::take(&mut self.saved));
+        self.live_bytes += saved.map(|slot| u64::from(slot.len)).sum::<u64>();
+    }
+
     /// Adds an entry at the end. The caller has checked [`GroupIndex::next_index`].
     pub fn append(&mut self, index: u64, slot: Slot) {
         if self.slots.is_empty() {

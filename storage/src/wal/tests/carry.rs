@@ -24,8 +24,8 @@ fn old_segments_go_and_the_entries_stay() {
     assert!(before.segments > 5 && before.groups[0].span_bytes == before.disk_bytes);
     for times in 1..=2 {
         carry(&mut log).unwrap();
-        let stats = log.wal.stats();
-        assert_eq!((segments(&disk).len(), stats.carried_bytes), (1, times * stats.held_bytes));
+        let [carried, _open] = &segments(&disk)[..] else { panic!("{:?}", segments(&disk)) };
+        assert_eq!(log.wal.stats().carried_bytes, times * disk.files()[carried].len() as u64);
         assert_eq!(log.wal.read_back(1, 0..9, usize::MAX).unwrap(), entries(1, 3, 800));
     }
     log.append_now(1, entries(4, 4, 800)).unwrap();
@@ -89,15 +89,33 @@ fn a_change_while_the_entries_are_read_is_not_undone() {
 fn damage_to_carried_entries_does_not_pass_for_a_torn_write() {
     let disk = SimDisk::new();
     carry(&mut stuck(&disk)).unwrap();
-    let path = segments(&disk).pop().unwrap();
-    for offset in (0..disk.files()[&path].len() as u64).step_by(16) {
-        let disk = disk.fork();
-        disk.flip_bit(&path, offset, 0).unwrap();
-        match open(&disk).wal.read(1, 0..9) {
-            Ok(found) => assert_eq!(found, entries(1, 3, 800), "at {offset}"),
-            Err(error) => assert!(matches!(error, StorageError::Damaged { .. }), "{error}"),
+    let path = segments(&disk).remove(0);
+    let whole = disk.files()[&path].clone();
+    for offset in (0..whole.len()).step_by(16) {
+        let (flipped, cut) = (disk.fork(), disk.fork());
+        flipped.flip_bit(&path, offset as u64, 0).unwrap();
+        cut.put(&path, &whole[..offset]);
+        for disk in [flipped, cut] {
+            match open(&disk).wal.read(1, 0..9) {
+                Ok(found) => assert_eq!(found, entries(1, 3, 800), "at {offset}"),
+                Err(error) => assert!(matches!(error, StorageError::Damaged { .. }), "{error}"),
+            }
         }
     }
+}
+
+#[test]
+fn saved_entries_are_only_carried_once_nobody_will_purge_them() {
+    let disk = SimDisk::new();
+    let mut log = stuck(&disk);
+    log.wal.mark_saved(1, 1);
+    carry(&mut log).unwrap();
+    assert!(segments(&disk).len() > 5);
+    log.wal.set_aside(1);
+    log.wal.mark_saved(1, 1);
+    carry(&mut log).unwrap();
+    assert_eq!(segments(&disk).len(), 2);
+    assert_eq!(open(&disk).wal.read(1, 0..9).unwrap(), entries(1, 3, 800));
 }
 
 #[test]

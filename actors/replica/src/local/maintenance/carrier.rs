@@ -55,18 +55,21 @@ fn due(
     log_bytes_max: u64,
     free_bytes: u64,
 ) -> Vec<u16> {
+    let can_move = |g: &GroupStats| g.damage.is_none() && g.live_bytes <= CARRY_BYTES_MAX;
+    // Groups that are set aside only move to free the disk, which is in vain unless all of them do.
+    let frees_disk = groups.iter().filter(|g| g.is_set_aside).all(can_move);
     let stuck = groups.iter().filter(|g| {
         // A replica that has applied nothing reports index 0.
         let applied = applied.get(&g.group).copied().filter(|index| *index > 0);
-        g.oldest_unsaved > applied && g.damage.is_none() && g.live_bytes <= CARRY_BYTES_MAX
+        g.oldest_unsaved > applied && can_move(g) && (frees_disk || !g.is_set_aside)
     });
     let checkpoints = groups.len() as u64 * CHECKPOINT_BYTES;
     let bytes: u64 = stuck.clone().map(|g| g.live_bytes + checkpoints).sum();
     if free_bytes < SAVE_FREE_BYTES_MIN + bytes {
         return Vec::new();
     }
-    // Copies make up at most half of all writes. Otherwise groups could chase each other for ever.
-    let span_bytes_max = log_bytes_max.max(2 * bytes);
+    // Copies alone must not reach this size, or groups would chase each other for ever.
+    let span_bytes_max = log_bytes_max.max(bytes + bytes / 4);
     stuck.filter(|g| g.span_bytes > span_bytes_max).map(|g| g.group).collect()
 }
 
@@ -100,6 +103,7 @@ mod tests {
             oldest_unsaved: Some(5),
             span_bytes: span_mib * MIB,
             catch_up_bytes: 0,
+            is_set_aside: false,
             damage: None,
         }
     }
@@ -121,12 +125,23 @@ mod tests {
     }
 
     #[test]
+    fn a_stopped_shard_is_not_carried_while_another_keeps_the_files_anyway() {
+        let beside = |live_mib| {
+            let stopped = |stats| GroupStats { is_set_aside: true, ..stats };
+            let groups =
+                [group(0, 1, 129), stopped(group(1, 1, 129)), stopped(group(2, live_mib, 129))];
+            due(&groups, &BTreeMap::new(), MAX, u64::MAX)
+        };
+        assert_eq!((beside(64), beside(65)), (vec![0, 1, 2], vec![0]));
+    }
+
+    #[test]
     fn copies_alone_do_not_cause_more_copies() {
         let after = |written_mib: u64| {
             let groups = [3, 2, 1].map(|n| group(n, 50, u64::from(n) * 50 + written_mib));
             due(&groups, &BTreeMap::new(), MAX, u64::MAX)
         };
-        assert!(after(150).is_empty());
-        assert_eq!(after(151), [3]);
+        assert!(after(37).is_empty());
+        assert_eq!(after(38), [3]);
     }
 }
