@@ -6,6 +6,7 @@ pub mod voters;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
@@ -39,8 +40,8 @@ const SNAPSHOT_WARNING_BYTES: usize = MESSAGE_BYTES_MAX / 5 * 4;
 /// Number of entries between snapshots. It is small so that this group never keeps the shared log
 /// from being truncated.
 const SAVE_EVERY_ENTRIES: u64 = 16;
-/// A leader with this many undecided entries takes no more. Without a majority, every retry of
-/// every node would add one to the shared log, and all would take effect much later.
+/// Once proposals time out, a leader with this many undecided entries takes no more. Without a
+/// majority, every retry would add one to the shared log, and all would take effect much later.
 const UNDECIDED_ENTRIES_MAX: u64 = 64;
 /// How long to wait for this node to apply a command that another node committed as leader.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -63,6 +64,8 @@ pub struct MetaGroup {
     stop: Arc<RwLock<StopReason>>,
     /// Whether this is a single node without peers, which is always the leader.
     is_alone: bool,
+    /// Whether the proposal that ended last has timed out.
+    is_stalled: Arc<AtomicBool>,
     /// Held during shutdown and restart.
     restart_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -133,7 +136,8 @@ impl MetaGroup {
         let log = || open_log(&wal, &durable, &stop, is_alone);
         let raft = start_raft_or_skip_committed(me, log, &machine, &stop, network).await?;
         let (raft, stop) = (Arc::new(RwLock::new(raft)), Arc::new(RwLock::new(stop)));
-        Ok(Self { me, raft, machine, wal, durable, stop, is_alone, restart_lock: Arc::default() })
+        let (is_stalled, restart_lock) = Default::default();
+        Ok(Self { me, raft, machine, wal, durable, stop, is_alone, is_stalled, restart_lock })
     }
 
     async fn lead_alone(
@@ -411,7 +415,10 @@ impl MetaGroup {
         }
         let group = RaftReplica::group_of(&self.raft());
         let undecided = group.last_log_index.saturating_sub(self.applied_index());
-        if group.leads && !self.is_alone && undecided >= UNDECIDED_ENTRIES_MAX {
+        if group.leads
+            && self.is_stalled.load(Ordering::Relaxed)
+            && undecided >= UNDECIDED_ENTRIES_MAX
+        {
             let why = format!("{undecided} earlier changes are still waiting for a majority");
             return Err(ReplicatorError::Stopped(why));
         }
@@ -419,10 +426,9 @@ impl MetaGroup {
             Ok(command) => command,
             Err(reason) => return Ok(Err(reason)),
         };
-        let written = tokio::time::timeout(wait, self.raft().client_write(command))
-            .await
-            .map_err(|_| ReplicatorError::NoQuorum)?;
-        match written {
+        let written = tokio::time::timeout(wait, self.raft().client_write(command)).await;
+        self.is_stalled.store(written.is_err(), Ordering::Relaxed);
+        match written.map_err(|_| ReplicatorError::NoQuorum)? {
             Ok(written) => Ok(written.data.refusal.map_or(Ok(()), Err)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
                 Err(ReplicatorError::NotLeader { leader: to.leader_id })
