@@ -106,6 +106,11 @@ impl<R: Copy + Ord, A> Rounds<R, A> {
         Some(round)
     }
 
+    /// Leaves these shards out of further rounds. Their answers stay as they are.
+    pub fn abandon(&mut self, is_hopeless: impl Fn(ShardId) -> bool) {
+        self.waiting.retain(|(_, shard, _)| !is_hopeless(*shard));
+    }
+
     /// Whether each waiting shard got a new leader while its old leader was being asked. That
     /// request may have outlasted the usual wait for a leader, but the new leader can answer at
     /// once.
@@ -181,6 +186,17 @@ mod tests {
             assert!(retry_until_led(began + Duration::from_secs(5), ask).await.is_err());
             assert_eq!(Instant::now() > began, waits, "{why}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_abandoned_shard_is_not_asked_again() {
+        let (requests, later) =
+            ([(LED, LED), (MOVED, MOVED)], Instant::now() + Duration::from_secs(9));
+        let mut rounds = Rounds::<ShardId, ()>::new(requests, Backoff::query(), later, later);
+        assert!(rounds.next_round(|_| Route::Here, |()| true).await.is_some());
+        rounds.abandon(|shard| shard == MOVED);
+        let second = rounds.next_round(|_| Route::Here, |()| true).await;
+        assert_eq!(second.map(|round| round.here), Some(vec![LED]));
     }
 
     #[tokio::test(start_paused = true)]
