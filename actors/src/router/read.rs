@@ -41,10 +41,6 @@ const fn leader_wait(partial: Partial) -> Duration {
     }
 }
 
-/// A shard that has been down for this long is asked only once. This is no ordinary failover, and
-/// queries that wait would take the places of all others.
-const LONG_OUTAGE: Duration = Duration::from_secs(10);
-
 /// After this time without an answer, followers are queried as well as the leader.
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
 
@@ -116,7 +112,8 @@ impl ShardRouter {
                 there.iter().map(|(leader, shards)| attempt.run(*leader, shards).boxed()).collect();
             let answers = join_all(asked).await;
             rounds.answers.extend(answers.into_iter().flatten());
-            rounds.abandon(|shard| cluster.has_been_down_for(shard, LONG_OUTAGE));
+            // Queries that waited for such a shard would take the places of all others.
+            rounds.abandon(|shard| self.has_long_been_down(shard));
         }
         // The answers show the state at the start of the query or later.
         ShardAnswers { answers: rounds.answers.into_iter().collect(), freshness: began.elapsed() }

@@ -1,13 +1,17 @@
 //! Reports whether this node can accept writes and, if not, why.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tallymesh_cluster::Cluster;
-use tallymesh_protocol::hash::named_shards;
+use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_replica::local::replicas::Slot;
 use tallymesh_storage::clock::Clock;
 
 use crate::router::ShardRouter;
+
+/// An ordinary failover is over sooner than this.
+const LONG_OUTAGE: Duration = Duration::from_secs(10);
 
 impl ShardRouter {
     /// Returns the clock for log time and for checking event times: the cluster's clock, or the
@@ -63,6 +67,11 @@ impl ShardRouter {
             Some(cluster) => cluster.replicas_caught_up().await,
             None => Ok(()),
         }
+    }
+
+    /// Whether the shard has had no leader with a majority for longer than a failover takes.
+    pub fn has_long_been_down(&self, shard: ShardId) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.has_been_down_for(shard, LONG_OUTAGE))
     }
 
     /// Returns the shards that this node cannot write to, either because it cannot reach a leader

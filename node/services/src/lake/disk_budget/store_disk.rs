@@ -113,8 +113,8 @@ pub fn has_evicted(router: &ShardRouter) -> impl FnOnce(&ShardState) -> bool + S
 }
 
 /// The status of the shards once [`has_evicted`] holds for all replicas on this node. Those that
-/// lag because their shard is down are left out: waiting for them would let the disk fill up, and
-/// counting them would delete too much from the others.
+/// lag because their shard has long been down are left out: waiting for them would let the disk
+/// fill up, and counting them would delete too much from the others.
 pub(super) fn status_after_eviction(router: &ShardRouter) -> Option<Vec<ShardStatus>> {
     let lagging: Vec<ShardId> = router
         .status()
@@ -123,11 +123,10 @@ pub(super) fn status_after_eviction(router: &ShardRouter) -> Option<Vec<ShardSta
         .map(|status| ShardId(status.shard))
         .filter(|shard| router.local().glance(*shard, has_evicted(router)) == Some(false))
         .collect();
-    let is_down = |shard: &ShardId| router.cluster().is_some_and(|its| its.is_down(*shard));
     // Read again, because a replica may have caught up just now.
     let mut shards = router.status();
     shards.retain(|status| !lagging.contains(&ShardId(status.shard)));
-    lagging.iter().all(is_down).then_some(shards)
+    lagging.iter().all(|shard| router.has_long_been_down(*shard)).then_some(shards)
 }
 
 fn is_running(shard: &ShardStatus) -> bool {

@@ -24,7 +24,7 @@ async fn a_shard_without_a_majority_does_not_stop_eviction() {
     let first = steps();
     until("the second step", async || {
         for Node { router, history, .. } in &nodes[..2] {
-            for shard in led(router) {
+            for shard in led(router).into_iter().filter(|shard| !cluster.is_down(*shard)) {
                 Box::pin(history.maintain(router, shard, now_ms)).await;
             }
         }
@@ -32,5 +32,7 @@ async fn a_shard_without_a_majority_does_not_stop_eviction() {
         steps() != first
     })
     .await;
+    let has_waited = (0..4).any(|shard| router.has_long_been_down(ShardId(shard)));
+    assert!(has_waited, "a mere election must not cost history");
     Node::stop_all(&nodes[..2]).await;
 }
