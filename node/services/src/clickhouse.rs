@@ -44,6 +44,13 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for history files.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Leaves out the shards that have long been down. They cannot be read, and so would stop the
+/// comparison of all others. Once they are back, their export resumes as it does on a new leader.
+pub(crate) fn without_outages(router: &ShardRouter, mut shards: Vec<ShardId>) -> Vec<ShardId> {
+    shards.retain(|shard| !router.has_long_been_down(*shard));
+    shards
+}
+
 /// State of the export, for operators.
 pub struct Progress {
     pub database: String,
@@ -184,7 +191,9 @@ impl Export {
         loop {
             let next = async {
                 tokio::select! {
-                    _ = ticks.tick() => Some(Input::LedShards(self.led())),
+                    _ = ticks.tick() => {
+                        Some(Input::LedShards(without_outages(&self.router, self.led())))
+                    }
                     Some(done) = begun.join_next() => done.ok(),
                 }
             };

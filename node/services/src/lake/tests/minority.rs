@@ -1,9 +1,10 @@
 //! Tests a fleet in which some shards have lost their majority.
 
 use super::*;
+use crate::clickhouse::without_outages;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_without_a_majority_does_not_stop_eviction() {
+async fn a_shard_without_a_majority_does_not_stop_eviction_or_export() {
     let (no_store, peers) = (Path::new(""), [free_address(), free_address(), free_address()]);
     let options = |at: usize| ClusterOptions { replication: Some(2), ..member(at, &peers) };
     let nodes = join_all((0..3).map(|at| Node::start(no_store, 4, Some(options(at))))).await;
@@ -34,5 +35,8 @@ async fn a_shard_without_a_majority_does_not_stop_eviction() {
     .await;
     let has_waited = (0..4).any(|shard| router.has_long_been_down(ShardId(shard)));
     assert!(has_waited, "a mere election must not cost history");
+
+    let exported = without_outages(router, (0..4).map(ShardId).collect());
+    assert!((1..4).contains(&exported.len()), "{exported:?}");
     Node::stop_all(&nodes[..2]).await;
 }
