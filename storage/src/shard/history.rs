@@ -461,3 +461,19 @@ impl ShardState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::ShardOptions;
+
+    #[test]
+    fn one_entry_removes_a_limited_number_of_keys() {
+        let empty = ShardState::new(ShardOptions { dedup_memory_bytes_max: 1 << 20 });
+        let known = (0..=REMOVED_KEYS_MAX as KeyId).collect();
+        let search = KeysInUse { known, is_recording: true, ..empty.keys_in_use() };
+        let entry = search.second_entry().expect("an entry");
+        let Move::Forget { keys } = entry.what else { panic!("it removes no keys") };
+        assert_eq!(keys.len(), REMOVED_KEYS_MAX);
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests a node that receives no events: it closes its windows, writes very little, and survives a
 //! full disk.
 
+use tallymesh_protocol::profile::{ChangesBuilder, MARK_MS, Profile};
 use tallymesh_storage::disk::SimDisk;
 
 use super::*;
@@ -25,6 +26,25 @@ fn idle_shards_close_their_windows_and_then_write_very_little() {
         assert!((2..=30).contains(&written), "{written} entries in three hours");
         assert_eq!(after_hours[1], before[1], "an empty shard writes nothing");
         assert_eq!(counts(&router).await, BTreeMap::from([(0, 100), (1, 0)]));
+        router.shutdown().await;
+    });
+}
+
+#[test]
+fn shard_with_only_the_tombstone_of_a_profile_gets_ticks() {
+    run(async {
+        let clock = Arc::new(VirtualClock { start: Instant::now() });
+        let options = options(Arc::new(SimDisk::new()), clock, Path::new("/data"), 1);
+        let router = start::start(options, Blocking::Inline, None).await.expect("start");
+        // It expires five minutes after the start.
+        let tombstone = Profile::forgetting_until(EVENT_TIME_MS - MARK_MS + 5 * 60_000);
+        let mut changes = ChangesBuilder::new(DEFAULT_TENANT, 1 << 20);
+        changes.push(7, &tombstone);
+        let changes = Bytes::from(changes.finish());
+        assert!(router.append(vec![(ShardId(0), changes)], TIMEOUT).await[0].is_ok());
+        assert!(router.status()[0].profile_bytes > 0);
+        tokio::time::sleep(HOUR / 4).await;
+        assert_eq!(router.status()[0].profile_bytes, 0, "removed by a tick, nothing else came");
         router.shutdown().await;
     });
 }

@@ -55,6 +55,15 @@ async fn read_only<F: Future<Output = Option<&'static str>> + Send>(
     dir: PathBuf,
     on_download: impl FnOnce(String) -> F + Clone + Send + Sync + 'static,
 ) -> String {
+    refusing_writes(dir, "AccessDenied", on_download).await
+}
+
+/// Like [`read_only`], but refuses writes with this error code.
+async fn refusing_writes<F: Future<Output = Option<&'static str>> + Send>(
+    dir: PathBuf,
+    code: &'static str,
+    on_download: impl FnOnce(String) -> F + Clone + Send + Sync + 'static,
+) -> String {
     let respond = move |method: Method, uri: Uri| async move {
         let key = uri.path().trim_start_matches("/bucket/").replace("%3D", "=");
         let refusal = |code: &str| {
@@ -62,7 +71,7 @@ async fn read_only<F: Future<Output = Option<&'static str>> + Send>(
         };
         let headers = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
         match std::fs::read(dir.join(&key)) {
-            _ if method != Method::GET => refusal("AccessDenied"),
+            _ if method != Method::GET => refusal(code),
             _ if uri.path() == "/bucket" => listing(&dir).into_response(),
             Ok(content) => {
                 on_download(key).await.map_or_else(|| (headers, content).into_response(), refusal)

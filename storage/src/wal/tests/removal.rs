@@ -159,3 +159,20 @@ fn an_old_segment_is_closed_once_and_goes_when_it_is_purged() {
     opened.writer.rest();
     assert!(!segments(&disk).contains(&both[1]));
 }
+
+#[test]
+fn an_old_segment_stays_open_while_the_disk_is_nearly_full() {
+    let (disk, clock) = (SimDisk::new(), Arc::new(TestClock::default()));
+    let mut opened =
+        Wal::open(Arc::new(disk.clone()), clock.clone(), Path::new(DIR), small()).unwrap();
+    opened.append_now(1, entries(1, 1, 10)).unwrap();
+    disk.set_capacity(Some(64 << 10));
+    clock.0.fetch_add(SEGMENT_AGE_MAX.as_millis() as u64, std::sync::atomic::Ordering::Relaxed);
+    opened.append_now(1, entries(2, 2, 10)).unwrap();
+    opened.writer.rest();
+    assert_eq!(segments(&disk).len(), 1);
+
+    disk.set_capacity(None);
+    opened.writer.rest();
+    assert_eq!(segments(&disk).len(), 2);
+}

@@ -150,3 +150,14 @@ async fn a_snapshot_that_is_older_than_the_log_stops_its_shard_and_costs_no_newe
     let aside = salvage(dir.path(), [40, 40, 40, 10], &[3]).await;
     assert_eq!(std::fs::read_dir(aside.join("shard-3")).expect("a directory").count(), newer);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_removes_the_log_that_a_salvage_left_unfinished() {
+    let dir = tempfile::tempdir().expect("directory");
+    ShardRouter::start(real(dir.path())).await.expect("start").shutdown().await;
+    let unfinished = dir.path().join("log.tmp");
+    std::fs::create_dir(&unfinished).expect("creates");
+    std::fs::write(unfinished.join("000000000001.wal"), "events").expect("writes");
+    ShardRouter::start(real(dir.path())).await.expect("start").shutdown().await;
+    assert!(!unfinished.exists(), "no deletion would reach its events");
+}

@@ -20,7 +20,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;
 
 use super::postponed::{ARCHIVED, DELETED, Fault, bucket};
-use super::{audit, listen, listing, read_only, serve};
+use super::{audit, listen, listing, read_only, refusing_writes, serve};
 use crate::http::backups::{at, back_up, bring};
 use crate::http::harness::{
     ON_A_HUGE_DISK, TestNode, TightDisk, answer, client, in_time, run_command,
@@ -61,6 +61,12 @@ async fn back_up_process(running: &Running, place: &Path, allow_missing: bool) -
     let (client, route) = (client(), format!("{}/v1/backups", running.url));
     let order = json!({"url": text(place), "allow_missing": allow_missing});
     assert!(answer(client.post(&route).json(&order)).await.is_ok());
+    until_ended(running).await
+}
+
+/// Waits until a process makes no backup, and returns the state of its backups.
+async fn until_ended(running: &Running) -> Value {
+    let (client, route) = (client(), format!("{}/v1/backups", running.url));
     in_time("a backup", async {
         loop {
             let state = answer(client.get(&route)).await.body;
@@ -283,4 +289,33 @@ async fn a_backup_warns_if_its_pieces_are_archived() {
         assert_eq!((code, told.contains("reuses archived objects")), (0, is_archived), "{told}");
         std::fs::write(dir.path().join(ARCHIVED), "").expect("writes");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn making_room_in_a_full_bucket_can_be_cancelled_while_the_newest_backup_is_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut node = TestNode::start_with(roomy).await;
+    for _ in 0..2 {
+        back_up(&node, json!({"url": text(dir.path())})).await;
+    }
+    node.stop().await;
+    let reading = Arc::new(tokio::sync::Notify::new());
+    let signal = reading.clone();
+    let withhold_pieces = move |key: String| async move {
+        if key.starts_with("objects/") {
+            signal.notify_one();
+            std::future::pending::<()>().await;
+        }
+        None
+    };
+    let url = refusing_writes(dir.path().to_owned(), "QuotaExceeded", withhold_pieces).await;
+    let running = serve(&node, &text(&node.dir().join("lake")), &[]);
+    let (client, route) = (client(), format!("{}/v1/backups", running.url));
+    assert!(answer(client.post(&route).json(&json!({"url": url, "keep": 1}))).await.is_ok());
+    in_time("the read of a piece", reading.notified()).await;
+    assert!(answer(client.delete(&route)).await.is_ok());
+    let ended = until_ended(&running).await;
+    // Had the attempt to make room run to its end, its result would follow.
+    let why = ended["failure"]["why"].as_str();
+    assert!(why.is_some_and(|why| why.ends_with("(QuotaExceeded)")), "{ended}");
 }

@@ -8,9 +8,11 @@ use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};
 use tallymesh_node_services::replay::order::{self, LateEvents, Order, Stage};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 use tallymesh_storage::clock::Clock;
+use tallymesh_storage::shard::ShardState;
 
 use super::{people, send};
 use crate::http::backups::{at, back_up, bring};
@@ -339,23 +341,51 @@ async fn until_order(node: &TestNode, holds: impl Fn(&Order) -> bool) -> Order {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn events_that_arrive_before_their_persons_rows_are_erased_go_too() {
-    let node = TestNode::start_with(prompt).await;
+/// Sends an event each of Ada and Bob while Ada is being forgotten, and checks that only his stays.
+/// `meanwhile` runs before the search for late events.
+async fn forget_with_late_events(node: &TestNode, meanwhile: impl Future<Output = ()>) {
     let (router, time_ms) = (&node.node().app().router, node.node().app().now_ms() - DAY_MS);
     let view = |user: &str| json!({"event": "view", "user_id": user, "timestamp": time_ms});
     // A funnel needs all of its names.
-    send(&node, &["signup", "buy"].map(|name| json!({"event": name}))).await;
+    send(node, &["signup", "buy"].map(|name| json!({"event": name}))).await;
     router.tell_about_rows(Message::Hold { for_ms: 600_000 }).await.expect("all shards hold");
     assert!(node.post_json("/v1/events/forget", &json!({"users": ["ada"]})).await.is_ok());
-    until_order(&node, |order| order.has_all(router.shards(), Stage::Ready)).await;
-    send(&node, &["ada", "bob"].map(view)).await;
+    until_order(node, |order| order.has_all(router.shards(), Stage::Ready)).await;
+    send(node, &["ada", "bob"].map(view)).await;
+    meanwhile.await;
     router.tell_about_rows(Message::Hold { for_ms: 0 }).await.expect("all shards let go");
-    let ended = until_order(&node, |order| !order.is_running()).await;
+    let ended = until_order(node, |order| !order.is_running()).await;
     assert_eq!((ended.taken(), ended.failure), (1, None));
     let listed = node.get("/v1/events?metric=view&range=7d").await.body;
     assert_eq!(listed["data"].as_array().map(Vec::len), Some(1), "{listed}");
-    assert_eq!(funnel(&node, "7d").await.0, [1, 0, 0]);
+    assert_eq!(funnel(node, "7d").await.0, [1, 0, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_arrive_before_their_persons_rows_are_erased_go_too() {
+    let node = TestNode::start_with(prompt).await;
+    forget_with_late_events(&node, async {}).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_events_of_a_forgotten_person_are_found_in_history_files() {
+    let node = TestNode::start_with(|config| {
+        prompt(config);
+        (config.cluster.shards, config.lake.raw) = (1, ByteSize(0));
+    })
+    .await;
+    let have_all_moved = |state: &ShardState| {
+        let events = state.raw_since(0);
+        events.first() == events.next
+    };
+    let move_to_files = async {
+        // Events move once a snapshot has them.
+        node.save().await;
+        while node.node().app().router.local().glance(ShardId(0), have_all_moved) != Some(true) {
+            pause().await;
+        }
+    };
+    forget_with_late_events(&node, in_time("files of raw events", move_to_files)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
