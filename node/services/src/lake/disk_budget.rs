@@ -286,6 +286,10 @@ impl DiskBudget {
         {
             return;
         }
+        // The raw events of a shard that is down go when it is back. Windows would never return.
+        if !has_much_raw(&shards, with_stored) && has_much_raw(&router.status(), with_stored) {
+            return;
+        }
         let evicted = router.agreed().state().evicted;
         let oldest_ms = |grain| router.local().oldest_window_ms(grain, with_stored);
         let Some((grain, before_ms)) = next_step(oldest_ms, &evicted, now_ms) else {

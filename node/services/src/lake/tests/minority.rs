@@ -23,18 +23,25 @@ async fn a_shard_without_a_majority_does_not_stop_eviction_or_export() {
     })
     .await;
     let first = steps();
-    until("the second step", async || {
+    let enforce = async || {
         for Node { router, history, .. } in &nodes[..2] {
             for shard in led(router).into_iter().filter(|shard| !cluster.is_down(*shard)) {
                 Box::pin(history.maintain(router, shard, now_ms)).await;
             }
         }
         node.reopen(no_store).enforce_disk_budget(router, now_ms + 2 * DAY_MS).await;
+    };
+    until("the second step", async || {
+        enforce().await;
         steps() != first
     })
     .await;
     let has_waited = (0..4).any(|shard| router.has_long_been_down(ShardId(shard)));
     assert!(has_waited, "a mere election must not cost history");
+    for _ in 0..20 {
+        enforce().await;
+    }
+    assert_eq!(steps().0, first.0, "no windows go for the raw events of a shard that is down");
 
     let exported = without_outages(router, (0..4).map(ShardId).collect());
     assert!((1..4).contains(&exported.len()), "{exported:?}");
