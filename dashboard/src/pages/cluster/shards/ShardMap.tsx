@@ -108,7 +108,7 @@ function Tile({ shard: s, state, nowMs }: { shard: Shard; state: Cluster; nowMs:
             <ArrowRight size={11} className="shrink-0" />
           </>
         ) : null}
-        <span className="truncate">{outage ?? s.leader}</span>
+        <span className={isDown ? "whitespace-nowrap" : "truncate"}>{outage ?? s.leader}</span>
       </span>
       <span aria-hidden className="block truncate text-xs text-muted">
         {s.joining.length
