@@ -390,7 +390,10 @@ pub(crate) fn incomplete(asked: u32, answered: u32, failed: &[(ShardId, Problem)
     let code = if timed_out { ErrorCode::QueryTimeout } else { ErrorCode::ShardUnavailable };
     let why = failed
         .first()
-        .map(|(shard, problem)| format!("; shard {shard}: {}", problem.detail))
+        .map(|(shard, problem)| {
+            let name = format!("shard {shard}: ");
+            format!("; {name}{}", problem.detail.trim_start_matches(&name))
+        })
         .unwrap_or_default();
     let retry_after_ms = failed.iter().filter_map(|(_, p)| p.retry_after_ms).max().unwrap_or(1_000);
     Problem::new(code, format!("{answered} of {asked} shards answered{why}{advice}"))
