@@ -49,7 +49,9 @@ impl<'a, 'm> Checker<'a, 'm> {
             .enumerate()
             .map(|(i, (start, _))| (rfc3339(*start), i))
             .collect();
-        Self { ask, expected, now: rfc3339(now), steps, wrong: Vec::new() }
+        // Times are compared as text, where a fraction would sort before the whole second.
+        let now = rfc3339(now - now.rem_euclid(1_000));
+        Self { ask, expected, now, steps, wrong: Vec::new() }
     }
 
     /// Compares the rows of all pages and the receipt of the first. `pages` has the positions of
