@@ -115,7 +115,7 @@ impl FailureDetector {
         if status == LeaderStatus::Active
             || group.leads
             || !group.voters.contains(&me)
-            || !has_majority(group, connected)
+            || !group.has_majority(connected)
         {
             self.groups.remove(&shard);
             return false;
@@ -184,10 +184,6 @@ fn backoff(attempts: u32, me: u64, shard: ShardId, term: u64) -> Duration {
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
         >> 48;
     longest / 2 + longest * (mixed as u32) / (1 << 16)
-}
-
-pub fn has_majority(group: &Group, connected: &BTreeSet<u64>) -> bool {
-    2 * group.voters.intersection(connected).count() > group.voters.len()
 }
 
 impl Cluster {
@@ -360,8 +356,7 @@ async fn campaign(
     // A replica with a shorter log cannot win, and its terms would keep others from winning. It
     // still campaigns once, which ends its lease on the old leader, so that it can vote for
     // others.
-    let is_behind =
-        group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE, group.voters.len());
+    let is_behind = group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE, &group);
     if is_behind
         || cluster.is_leaving()
         || cluster.is_transferring(shard)
@@ -372,15 +367,16 @@ async fn campaign(
     {
         return;
     }
-    let others = group
+    let others: Vec<u64> = group
         .voters
         .iter()
         .copied()
-        .filter(|member| *member != cluster.inner.me && Some(*member) != group.leader);
-    let ask = Ask::LeaderLost { shard: shard.0 };
-    let answers = join_all(others.map(|member| cluster.ask_for::<bool>(member, ask.clone()))).await;
-    let agreed = answers.into_iter().flatten().filter(|lost| *lost).count();
-    if 2 * (agreed + 1) <= group.voters.len() {
+        .filter(|member| *member != cluster.inner.me && Some(*member) != group.leader)
+        .collect();
+    let ask = |member: &u64| cluster.ask_for::<bool>(*member, Ask::LeaderLost { shard: shard.0 });
+    let answers = join_all(others.iter().map(ask)).await;
+    let agreed = others.into_iter().zip(answers).filter(|(_, lost)| *lost == Some(true));
+    if !group.has_majority(&agreed.map(|(member, _)| member).chain([cluster.me()]).collect()) {
         return;
     }
     let Some(server) = cluster.server_of(shard) else { return };

@@ -25,7 +25,6 @@ use crate::Cluster;
 use crate::bootstrap::driver::JoinGate;
 use crate::bootstrap::{NodeDescriptor, ROUND_TIMEOUT};
 use crate::cluster_context::NO_SUCH_FILE;
-use crate::detector::has_majority;
 use crate::detector::transfer::{TRANSFER_TIMEOUT, VOTERS_WITHOUT_RELEASE_MAX};
 use crate::messages::{self, Ask, GroupLeadership, Heartbeat, Proposed};
 use crate::meta::group::META;
@@ -316,12 +315,12 @@ impl Cluster {
             let group = replica.group();
             let list = |members: BTreeSet<u64>| members.into_iter().collect();
             group.leads.then(|| GroupLeadership {
-                has_majority: has_majority(&group, &connected),
+                has_majority: group.has_majority(&connected),
                 shard: shard.0,
                 term: group.term,
                 voters: list(group.voters),
                 learners: list(group.learners),
-                membership_committed: group.is_membership_committed && !group.is_joint,
+                membership_committed: group.is_membership_committed && group.joint.is_none(),
                 events: replica.shared().try_read().map(|applied| applied.state.counters().events),
             })
         };

@@ -35,7 +35,7 @@ use tallymesh_peer::{Lane, NodeId, PeerError, Peers, Refusal, RefusalCode, Rpc, 
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_replica::raft::peers::{PeerNetworks, ReplicaChannel, ReplicaServer};
-use tallymesh_replica::raft::{RaftReplica, ShardRaft};
+use tallymesh_replica::raft::{Group, RaftReplica, ShardRaft};
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::{LocalShards, ReplicaContext};
 use tallymesh_storage::clock::Clock;
@@ -199,9 +199,9 @@ impl Cluster {
             .collect()
     }
 
-    /// The voters of a group, as far as an open replica here knows.
-    fn voters_of(&self, group: ShardId) -> BTreeSet<u64> {
-        self.raft_of(group).map(|raft| RaftReplica::group_of(&raft).voters).unwrap_or_default()
+    /// The members of a group, as far as an open replica here knows.
+    fn group_of(&self, group: ShardId) -> Group {
+        self.raft_of(group).map(|raft| RaftReplica::group_of(&raft)).unwrap_or_default()
     }
 
     /// This node's replica of a shard, or of the metadata group.
@@ -228,11 +228,12 @@ impl Cluster {
     }
 
     /// Whether an election within `age` has shown that this node's log is too short to win.
-    fn is_behind(&self, group: ShardId, age: Duration, voters: usize) -> bool {
-        if group == META {
-            return self.inner.meta_networks.behind().within(age, voters);
+    fn is_behind(&self, shard: ShardId, age: Duration, group: &Group) -> bool {
+        let me = self.me();
+        if shard == META {
+            return self.inner.meta_networks.behind().within(age, me, group);
         }
-        self.inner.local.member(group).is_some_and(|member| member.behind.within(age, voters))
+        self.inner.local.member(shard).is_some_and(|member| member.behind.within(age, me, group))
     }
 
     fn channel(&self) -> Arc<dyn ReplicaChannel> {

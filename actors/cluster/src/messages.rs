@@ -177,6 +177,9 @@ pub struct LastLog {
     /// The voters as of that entry. Empty for a closed replica, and from older builds.
     #[serde(default)]
     pub voters: BTreeSet<u64>,
+    /// The old and the new voters, in the middle of a membership change. Not sent by older builds.
+    #[serde(default)]
+    pub joint: Option<[BTreeSet<u64>; 2]>,
     /// Why the replica has stopped for good. Its log is of no use then, however long it is.
     #[serde(default)]
     pub stopped: Option<String>,

@@ -15,11 +15,9 @@ use tallymesh_protocol::hash::{ShardId, key_hash, named_shards};
 use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::replicator::Replicator;
 
-use super::detector::has_majority;
 use super::detector::leaders::HEARTBEAT_VALID_FOR;
 use super::messages::NodeStatus;
 use super::meta::group::META;
-use super::meta::group::voters::has_quorum;
 use super::meta::{MemberState, MetaState};
 use super::{Cluster, REQUEST_TIMEOUT, Route};
 
@@ -57,10 +55,10 @@ impl Cluster {
     /// Like [`Self::has_current_settings`], but silence is not enough: most voters of the metadata
     /// group have to have answered lately. That is not so just after this node was paused.
     pub fn has_confirmed_settings(&self, state: &MetaState) -> bool {
-        let (leaders, now, voters) = (&self.inner.leaders, self.now(), self.voters_of(META));
+        let (leaders, now) = (&self.inner.leaders, self.now());
         let mut heard = leaders.heard_lately(now);
         heard.insert(self.me());
-        has_quorum(&voters, &heard) && !leaders.has_newer_settings(state, now)
+        self.group_of(META).has_majority(&heard) && !leaders.has_newer_settings(state, now)
     }
 
     /// Records that another member reported this node as removed.
@@ -127,7 +125,7 @@ impl Cluster {
         }
         let (group, connected) = (RaftReplica::group_of(&meta.raft()), self.connected());
         let missing: Vec<u64> = group.voters.difference(&connected).copied().collect();
-        if !has_majority(&group, &connected) {
+        if !group.has_majority(&connected) {
             return Err(format!("{} not reached", node_names(missing)));
         }
         let is_led = group.leader.is_some_and(|leader| connected.contains(&leader));
@@ -234,7 +232,7 @@ impl Cluster {
                 !self.local().disk_hangs()
                     && self
                         .replica(shard)
-                        .is_some_and(|replica| has_majority(&replica.group(), &connected))
+                        .is_some_and(|replica| replica.group().has_majority(&connected))
             }
             Route::There(member) => {
                 let is_recent = |at| self.now().saturating_sub(at) <= HEARTBEAT_VALID_FOR;

@@ -2,6 +2,7 @@
 //! log, and a state machine around the shard's state.
 
 mod catch_up;
+mod group;
 pub(crate) mod log;
 pub mod peers;
 pub mod recovery;
@@ -17,10 +18,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use catch_up::CatchUpLimits;
+pub use group::{Group, has_quorum};
 pub use log::codec::{SnapshotPosition, first_log_id};
 pub use log::end::LogEnd;
 pub use log::store::{DurableIndex, LogStore};
-pub use replica::{Group, Leadership, OpenReplica, RaftReplica, Transfer, config, lead_alone};
+pub use replica::{Leadership, OpenReplica, RaftReplica, Transfer, config, lead_alone};
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
 pub use state_machine::{

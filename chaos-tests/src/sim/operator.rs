@@ -224,8 +224,7 @@ async fn guard(world: Arc<World>) {
                 if !is_due {
                     continue;
                 }
-                if group.leader.is_none()
-                    && replica.behind.within(SHORT_LOG_PAUSE, group.voters.len())
+                if group.leader.is_none() && replica.behind.within(SHORT_LOG_PAUSE, node.id, &group)
                 {
                     continue;
                 }
@@ -244,7 +243,7 @@ async fn guard(world: Arc<World>) {
                 let others = connected
                     .iter()
                     .filter(|other| **other != node.id && Some(**other) != group.leader);
-                if 2 * (1 + others.filter(agrees).count()) > group.voters.len()
+                if group.has_majority(&others.filter(agrees).copied().chain([node.id]).collect())
                     && let Some(voter) = running.voter(*shard)
                 {
                     let (its_world, losses, shard, id) =

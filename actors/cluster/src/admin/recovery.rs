@@ -136,7 +136,7 @@ impl Cluster {
         lost.sort_by_key(|member| self.name_of(*member));
         let view = self.cluster_view().await;
         let survivors = self.survivors(&up).await?;
-        let metadata = !survivors.are_majority(META, &self.voters_of(META));
+        let metadata = !self.group_of(META).has_majority(&survivors.sound(META));
         if metadata && let Some(better) = survivors.ahead_of(self.me(), META).first() {
             let better = self.name_of(*better);
             let advice = match survivors.have_majority(META) {
@@ -189,14 +189,15 @@ impl Cluster {
     pub(crate) fn last_logs(&self) -> Result<Vec<LastLog>, String> {
         let mut logs = Vec::new();
         for group in (0..self.local().count()).map(ShardId).chain([META]) {
-            let (stopped, voters) = (self.local().why_stopped(group), self.voters_of(group));
+            let (stopped, members) = (self.local().why_stopped(group), self.group_of(group));
             let last = match stopped {
                 // So that older builds prefer any other replica, too.
                 Some(_) => Some((0, 0)),
                 None => self.local().last_of(group)?.map(|last| (last.leader_id.term, last.index)),
             };
             if let Some((term, index)) = last {
-                logs.push(LastLog { group: group.0, term, index, voters, stopped });
+                let (voters, joint) = (members.voters, members.joint);
+                logs.push(LastLog { group: group.0, term, index, voters, joint, stopped });
             }
         }
         Ok(logs)

@@ -447,19 +447,11 @@ impl MetaGroup {
         if !group.leads || !group.is_membership_committed {
             return false;
         }
+        if let Some(voters) = group.voters_after_joint(self.me) {
+            return self.change(ChangeMembers::ReplaceAllVoters(voters), true).await;
+        }
         let state = self.state();
         let wanted = choose_voters(&state, &group.voters, alive, lost, self.me);
-        if group.is_joint {
-            // An earlier leader started this change and did not finish it.
-            return self
-                .change(
-                    ChangeMembers::ReplaceAllVoters(
-                        wanted.intersection(&group.voters).copied().collect(),
-                    ),
-                    true,
-                )
-                .await;
-        }
         let present: BTreeMap<u64, Peer> = state
             .present()
             .map(|(number, m)| (number, Peer { address: m.address.clone() }))

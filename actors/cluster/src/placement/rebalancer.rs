@@ -20,14 +20,13 @@ use rand::rngs::StdRng;
 use tallymesh_peer::names::node_names;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_replica::raft::{Peer, RaftReplica};
+use tallymesh_replica::raft::{Peer, RaftReplica, has_quorum};
 use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
 use tallymesh_supervision::Context;
 
 use self::steps::{GroupStep, next_step, with_store_access};
 use super::plan::{self, NodeAvailability, Reason};
 use crate::bootstrap::{Membership, NodeDescriptor};
-use crate::meta::group::voters::has_quorum;
 use crate::meta::group::{META, MetaGroup};
 use crate::meta::settings::Copies;
 use crate::meta::tenants::TenantRecord;
@@ -253,7 +252,7 @@ async fn step(
     };
     let Some((change, retain)) = change else { return };
     if let ChangeMembers::ReplaceAllVoters(voters) = &change
-        && !group.is_joint
+        && group.joint.is_none()
         && !has_quorum(voters, &cluster.connected())
     {
         return;
@@ -400,7 +399,7 @@ impl Cluster {
                 .map(|replica| replica.group())
                 .filter(|group| group.leads);
             let led = match local {
-                Some(group) => Some((has_quorum(&group.voters, &connected), group.voters)),
+                Some(group) => Some((group.has_majority(&connected), group.voters)),
                 None => self.inner.leaders.of(shard, now).map(|heard| {
                     (heard.lead.has_majority, heard.lead.voters.into_iter().collect())
                 }),

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
 
-use crate::detector::has_majority;
 use crate::{Cluster, Route};
 
 impl Cluster {
@@ -14,7 +13,7 @@ impl Cluster {
         match self.route(shard) {
             Route::Here => self
                 .replica(shard)
-                .is_none_or(|replica| !has_majority(&replica.group(), &self.connected())),
+                .is_none_or(|replica| !replica.group().has_majority(&self.connected())),
             Route::There(leader) => {
                 let heard = self.inner.leaders.of(shard.0, self.now());
                 !self.connected().contains(&leader)

@@ -23,7 +23,6 @@ use tokio::task::JoinSet;
 use super::compare::{Difference, Evidence, ReplicaChecksums, Verdict, compare};
 use crate::Cluster;
 use crate::messages::Ask;
-use crate::meta::group::voters::has_quorum;
 
 /// Time between two comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
@@ -171,7 +170,7 @@ async fn rebuild_stopped(
 /// Whether the group keeps its majority while the replica of `me` is closed.
 fn can_be_spared(me: u64, group: &Group, connected: &BTreeSet<u64>) -> bool {
     let others = connected.iter().copied().filter(|member| *member != me).collect();
-    !group.leads && has_quorum(&group.voters, &others)
+    !group.leads && group.has_majority(&others)
 }
 
 async fn repair_replica(

@@ -47,7 +47,7 @@ pub use sent_snapshots::{SentSnapshot, SentSnapshots};
 pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
 pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, Voter};
 
-use super::{LogId, Peer, ShardRaft};
+use super::{Group, LogId, Peer, ShardRaft};
 pub use message::VoterStatus;
 
 /// Time limit for an append. After that its memory is released.
@@ -128,14 +128,15 @@ impl Behind {
         self.0.lock().insert(voter, (Instant::now(), is_longer));
     }
 
-    /// Whether, by the answers within the last `age`, this replica's log is too short to win among
-    /// so many `voters`. One longer log does not decide that: its node may be shutting down, and
-    /// then nobody would campaign.
-    pub fn within(&self, age: Duration, voters: usize) -> bool {
+    /// Whether, by the answers within the last `age`, the log of `me` is too short to win. One
+    /// longer log does not decide that: its node may be shutting down, and then nobody would
+    /// campaign.
+    pub fn within(&self, age: Duration, me: u64, group: &Group) -> bool {
         let answers = self.0.lock();
-        let recent = || answers.values().filter(|(at, _)| at.elapsed() < age);
-        let possible_votes = 1 + recent().filter(|(_, is_longer)| !is_longer).count();
-        recent().any(|(_, is_longer)| *is_longer) && 2 * possible_votes <= voters
+        let recent = || answers.iter().filter(|(_, (at, _))| at.elapsed() < age);
+        let may_vote = recent().filter(|(_, (_, is_longer))| !is_longer).map(|(voter, _)| *voter);
+        recent().any(|(_, (_, is_longer))| *is_longer)
+            && !group.has_majority(&may_vote.chain([me]).collect())
     }
 }
 

@@ -3,7 +3,7 @@
 mod read_barriers;
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,7 +26,7 @@ use super::peers::voter::record_vote;
 use super::peers::{PeerNetworks, ReplicaChannel, Voter};
 use super::runtime::oneshot::SenderDropped;
 use super::state_machine::Snapshots;
-use super::{Command, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
+use super::{Command, Group, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
 use crate::replicator::{Done, ReplicaStatus, Replicator, ReplicatorError};
 use read_barriers::ReadBarriers;
 pub use transfer::Transfer;
@@ -74,23 +74,6 @@ pub struct Leadership {
     pub leader: Option<u64>,
     pub leads: bool,
     pub term: u64,
-}
-
-/// Membership and progress of a group, as one replica sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
-    pub leader: Option<u64>,
-    pub leads: bool,
-    pub term: u64,
-    pub last_log_index: u64,
-    pub voters: BTreeSet<u64>,
-    pub learners: BTreeSet<u64>,
-    /// Whether a membership change is in progress.
-    pub is_joint: bool,
-    /// Whether the current membership is committed, as far as this replica has applied the log.
-    pub is_membership_committed: bool,
-    /// The index of the last entry that each member is known to have. Only available on the leader.
-    pub matched: BTreeMap<u64, u64>,
 }
 
 pub struct RaftReplica {
@@ -261,7 +244,10 @@ impl RaftReplica {
                 .membership_config
                 .log_id()
                 .is_some_and(|id| Some(id) <= metrics.last_applied),
-            is_joint: membership.get_joint_config().len() > 1,
+            joint: match membership.get_joint_config().as_slice() {
+                [old, new] => Some([old.clone(), new.clone()]),
+                _ => None,
+            },
             matched: matched.map(|(member, id)| (*member, id.map_or(0, |id| id.index))).collect(),
         }
     }

@@ -1,6 +1,7 @@
 //! Tests clusters of one or several nodes in one process: reopening replicas that openraft ended,
 //! transferring leadership, and when metadata changes become visible.
 
+mod joint;
 mod minority;
 mod transfers;
 

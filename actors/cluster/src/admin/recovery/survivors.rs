@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_replica::raft::Group;
 
 use crate::messages::LastLog;
-use crate::meta::group::voters::has_quorum;
 
 /// The logs of all members that are up, by member.
 pub(super) struct Survivors(pub BTreeMap<u64, Vec<LastLog>>);
@@ -44,12 +44,8 @@ impl Survivors {
     /// Whether most voters are sound, by the latest membership. `None` if nobody has reported one.
     pub fn have_majority(&self, group: ShardId) -> Option<bool> {
         let known = self.usable(group).map(|(_, log)| log).filter(|log| !log.voters.is_empty());
-        known.max_by_key(|log| position(log)).map(|log| self.are_majority(group, &log.voters))
-    }
-
-    /// Whether most of these voters are sound.
-    pub fn are_majority(&self, group: ShardId, voters: &BTreeSet<u64>) -> bool {
-        has_quorum(voters, &self.sound(group))
+        let LastLog { voters, joint, .. } = known.max_by_key(|log| position(log))?.clone();
+        Some(Group { voters, joint, ..Group::default() }.has_majority(&self.sound(group)))
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use tallymesh_replica::raft::has_quorum;
+
 use crate::meta::MetaState;
 
 /// Maximum number of voters in the group; the other members are learners.
@@ -50,11 +52,6 @@ pub fn can_change_to(
     alive: &BTreeSet<u64>,
 ) -> bool {
     wanted.difference(voters).all(|newcomer| alive.contains(newcomer)) && has_quorum(wanted, alive)
-}
-
-/// Whether a majority of these voters is available.
-pub fn has_quorum(voters: &BTreeSet<u64>, here: &BTreeSet<u64>) -> bool {
-    2 * voters.intersection(here).count() > voters.len()
 }
 
 #[cfg(test)]

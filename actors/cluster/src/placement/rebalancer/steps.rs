@@ -65,18 +65,10 @@ pub fn next_step(
         // The last change has not been committed yet.
         return GroupStep::Wait;
     }
-    let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
-    if group.is_joint {
-        // New members are voters already. This node leads, so it is removed last.
-        return GroupStep::FinishJointConfig(
-            wanted
-                .iter()
-                .copied()
-                .filter(|member| group.voters.contains(member))
-                .chain([me])
-                .collect(),
-        );
+    if let Some(voters) = group.voters_after_joint(me) {
+        return GroupStep::FinishJointConfig(voters);
     }
+    let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
     let near = |member: &u64, lag: u64| {
         // A replica that has never answered is at 0, which is near the end of a short log.
         group
@@ -150,8 +142,9 @@ pub fn next_step(
 
 #[cfg(test)]
 mod tests {
+    use tallymesh_replica::raft::has_quorum;
+
     use super::*;
-    use crate::meta::group::voters::has_quorum;
 
     fn group(voters: &[u64], learners: &[u64], matched: &[(u64, u64)]) -> Group {
         Group {
@@ -161,7 +154,7 @@ mod tests {
             last_log_index: 1_000,
             voters: voters.iter().copied().collect(),
             learners: learners.iter().copied().collect(),
-            is_joint: false,
+            joint: None,
             is_membership_committed: true,
             matched: matched.iter().copied().collect(),
         }
@@ -305,15 +298,15 @@ mod tests {
 
     #[test]
     fn interrupted_membership_change_is_finished_first() {
-        let joint = Group { is_joint: true, ..group(&[1, 2, 3, 4], &[], &[]) };
-        assert_eq!(
-            next_step(&joint, &placed(&[1, 2, 4]), 1, &set(&[])),
-            GroupStep::FinishJointConfig(set(&[1, 2, 4]))
-        );
-        assert_eq!(
-            next_step(&joint, &placed(&[2, 3, 4]), 1, &set(&[])),
-            GroupStep::FinishJointConfig(set(&[1, 2, 3, 4]))
-        );
+        let (old, new) = (set(&[1, 2, 3]), set(&[1, 2, 4]));
+        let joint = Some([old.clone(), new.clone()]);
+        let group = Group { joint, ..group(&[1, 2, 3, 4], &[], &[]) };
+        // The placement may have changed again meanwhile.
+        for wanted in [[1, 2, 4], [2, 3, 4], [1, 5, 6]] {
+            let led_by = |leader| next_step(&group, &placed(&wanted), leader, &set(&[]));
+            assert_eq!(led_by(1), GroupStep::FinishJointConfig(new.clone()));
+            assert_eq!(led_by(3), GroupStep::FinishJointConfig(old.clone()));
+        }
     }
 
     #[test]

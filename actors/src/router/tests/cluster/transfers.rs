@@ -26,7 +26,7 @@ impl SlowTarget {
         until("all vote, and have all entries", || {
             nodes[0].1.replica(SHARD).map(|replica| replica.group()).is_some_and(|group| {
                 let has_all = group.matched.values().all(|index| *index == group.last_log_index);
-                group.leads && group.voters.len() == 3 && !group.is_joint && has_all
+                group.leads && group.voters.len() == 3 && group.joint.is_none() && has_all
             })
         })
         .await;

@@ -171,6 +171,9 @@ async fn candidate_is_not_behind_while_a_majority_could_elect_it() {
             let mut network = networks.new_client(*member, &Peer::default()).await;
             network.vote(request, RPCOption::new(TIMEOUT)).await.expect("answers");
         }
-        assert_eq!(networks.behind().within(TIMEOUT, voters), is_behind, "{answering:?}, {voters}");
+        let members = [1].into_iter().chain(answering.iter().copied()).chain(10..);
+        let group = Group { voters: members.take(voters).collect(), ..Group::default() };
+        let found = networks.behind().within(TIMEOUT, 1, &group);
+        assert_eq!(found, is_behind, "{answering:?}, {voters}");
     }
 }
