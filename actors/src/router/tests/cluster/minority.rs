@@ -1,6 +1,31 @@
 //! Groups that have lost their majority must not use up what they share with others.
 
+use std::sync::atomic::AtomicU64;
+
+use futures::FutureExt;
+use openraft::ChangeMembers;
+use tallymesh_cluster::meta::group::MetaStorage;
+use tallymesh_replica::raft::{Alone, Peer};
+use tallymesh_replica::replicator::ReplicatorError;
+
 use super::*;
+use crate::router::scatter::is_unavailable;
+
+/// The machine's clock, which a test can put forward.
+struct SkippingClock {
+    machine: SystemClock,
+    skipped_ms: AtomicU64,
+}
+
+impl Clock for SkippingClock {
+    fn wall_ms(&self) -> i64 {
+        self.machine.wall_ms() + self.skipped_ms.load(Ordering::Relaxed) as i64
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.machine.monotonic() + Duration::from_millis(self.skipped_ms.load(Ordering::Relaxed))
+    }
+}
 
 /// Starts three nodes, and stops all but the leader of the metadata group.
 async fn survivor() -> (ShardRouter, Cluster, tempfile::TempDir) {
@@ -44,5 +69,64 @@ async fn retries_do_not_grow_the_metadata_log_without_end() {
         }
         assert!(attempt < 2_000, "the log takes more and more: {why}");
     }
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_of_metadata_changes_is_refused_only_after_one_has_timed_out() {
+    // The group runs without a node, whose own proposals might time out.
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(Arc::new(RealDisk), Arc::new(SystemClock::new()), dir.path(), 1);
+    let (supervisor, blocking) = (Supervisor::start("node"), Blocking::Threads);
+    let (local, _log) =
+        LocalShards::open(options.local(blocking, 1 << 20), &supervisor).expect("a log");
+    let (disk, wal) = (options.disk.clone(), local.log().clone());
+    let storage = MetaStorage { disk, dir: dir.path().to_owned(), wal, blocking };
+    let meta = MetaGroup::open(1, storage, Alone).await.expect("opens");
+    let voter = |member: u64| BTreeMap::from([(member, Peer::default())]);
+    meta.initialize(voter(1)).await.expect("initializes");
+    until("it leads", || meta.leads()).await;
+    let propose = |wait| meta.propose(MetaCommand::EvictRawEvents { before_ms: 0 }, wait);
+    assert!(propose(PATIENCE).await.is_ok());
+
+    // A second voter that never answers keeps the burst undecided. One poll submits a change.
+    let raft = meta.raft();
+    let adding = raft.change_membership(ChangeMembers::AddVoters(voter(2)), true);
+    assert!(adding.now_or_never().is_none());
+    for _ in 0..100 {
+        assert_eq!(propose(PATIENCE).now_or_never(), None);
+    }
+    let logged = || RaftReplica::group_of(&raft).last_log_index;
+    until("the burst is in the log", || logged() > meta.applied_index() + 100).await;
+
+    assert_eq!(propose(Duration::ZERO).await, Err(ReplicatorError::NoQuorum));
+    let why = propose(Duration::ZERO).await.expect_err("is refused").to_string();
+    assert!(why.contains("earlier changes are still waiting"), "{why}");
+    local.shutdown(&supervisor).await;
+    meta.shutdown().await;
+    supervisor.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_does_not_wait_for_a_shard_that_has_long_been_down() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clock =
+        Arc::new(SkippingClock { machine: SystemClock::new(), skipped_ms: AtomicU64::new(0) });
+    let options = options(Arc::new(RealDisk), clock.clone(), dir.path(), 1);
+    let (waiting, _) = watch::channel(String::new());
+    let router = ShardRouter::start_cluster(options, alone(), &waiting).await.expect("starts");
+    let cluster = router.cluster().cloned().expect("a cluster");
+    until("it is ready", || router.is_ready() && !cluster.is_down(SHARD)).await;
+    let replica = cluster.replica(SHARD).expect("a replica");
+    router.local().shard(SHARD).expect("is open").parts.stop.set(&"on purpose");
+    replica.raft().shutdown().await.expect("ends");
+    until("it is down", || cluster.has_been_down_for(SHARD, Duration::ZERO)).await;
+    clock.skipped_ms.store(10_000, Ordering::Relaxed);
+    until("it has long been down", || router.has_long_been_down(SHARD)).await;
+
+    // The wait for a leader would take five seconds.
+    let query = router.query(count_query(), TIMEOUT, Partial::Fail);
+    let found = tokio::time::timeout(Duration::from_secs(4), query).await.expect("does not wait");
+    assert!(matches!(&found.answers[..], [(_, answer)] if is_unavailable(answer)));
     router.shutdown().await;
 }
