@@ -114,7 +114,8 @@ pub fn has_evicted(router: &ShardRouter) -> impl FnOnce(&ShardState) -> bool + S
 
 /// The status of the shards once [`has_evicted`] holds for all replicas on this node. Those that
 /// lag because their shard has long been down are left out: waiting for them would let the disk
-/// fill up, and counting them would delete too much from the others.
+/// fill up, and counting them would delete too much from the others. Replicas that have stopped
+/// delete nothing either, and count as if they were on another node.
 pub(super) fn status_after_eviction(router: &ShardRouter) -> Option<Vec<ShardStatus>> {
     let lagging: Vec<ShardId> = router
         .status()
@@ -126,6 +127,9 @@ pub(super) fn status_after_eviction(router: &ShardRouter) -> Option<Vec<ShardSta
     // Read again, because a replica may have caught up just now.
     let mut shards = router.status();
     shards.retain(|status| !lagging.contains(&ShardId(status.shard)));
+    for status in shards.iter_mut().filter(|status| !is_running(status)) {
+        *status = ShardStatus { shard: status.shard, ..ShardStatus::default() };
+    }
     lagging.iter().all(|shard| router.has_long_been_down(*shard)).then_some(shards)
 }
 
