@@ -124,7 +124,9 @@ impl ShardRouter {
     pub async fn know_definitions_of(&self, shard: ShardId) -> Result<(), String> {
         let version = self.local().glance(shard, |state| state.settings().definitions_version);
         let is_known = |state: &MetaState| Some(state.definitions_version()) >= version;
-        self.has_heard(is_known).await;
+        if self.reaches_metadata_majority() {
+            self.has_heard(is_known).await;
+        }
         if is_known(self.agreed().state()) {
             return Ok(());
         }

@@ -99,9 +99,25 @@ impl ShardRouter {
         self.cluster().is_none_or(|cluster| cluster.has_current_settings(&cluster.state()))
     }
 
-    /// What `/health` says if the metadata is nearly too large.
+    /// Whether this node reaches most voters of the metadata group. Shards can take events for
+    /// hours without them, so work that has to keep up with ingest must not wait for them.
+    pub fn reaches_metadata_majority(&self) -> bool {
+        self.cluster().and_then(Cluster::missing_metadata_voters).is_none()
+    }
+
+    /// What `/health` says if the metadata has no majority, or is nearly too large.
     pub fn metadata_warning(&self) -> Option<String> {
-        self.inner.meta.size_warning()
+        let outage = self.cluster().and_then(|cluster| {
+            let missing = cluster.missing_metadata_voters()?;
+            let names: Vec<String> = missing.into_iter().map(|of| cluster.name_of(of)).collect();
+            Some(format!(
+                "the metadata group has no majority ({} not reached): settings and metrics cannot \
+                 be changed, and lake.disk_max deletes no history; start these nodes, and watch \
+                 free disk space until then",
+                names.join(", ")
+            ))
+        });
+        outage.or_else(|| self.inner.meta.size_warning())
     }
 
     /// Whether this node is responsible for a task that one node does for the whole cluster.

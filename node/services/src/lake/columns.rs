@@ -93,6 +93,10 @@ async fn agree_for(
             // Another node has already added the columns.
             return true;
         }
+        // Each file would hold its writer until the proposal times out.
+        if !router.reaches_metadata_majority() {
+            return false;
+        }
         let Ok(body) = serde_json::to_string(&columns) else { return false };
         let (kind, name, at_ms) = (COLUMNS.to_owned(), NAME.to_owned(), router.clock().wall_ms());
         let change = DocumentChange {

@@ -10,6 +10,7 @@ mod fetching;
 mod losses;
 mod maintenance;
 mod minority;
+mod no_metadata;
 pub(super) mod presence;
 mod sweeps;
 mod uploads;
