@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tallymesh_replica::raft::has_quorum;
+
 use crate::meta::{MemberState, MetaCommand, MetaState, Placement};
 
 /// Why a shard is moved.
@@ -20,6 +22,8 @@ pub enum Reason {
     Extra,
     /// Replicas or leaders are unevenly distributed.
     Balance,
+    /// A move cannot finish, so the shard stays where it is.
+    Cancel,
 }
 
 impl Reason {
@@ -31,6 +35,7 @@ impl Reason {
             Self::Missing => "too few replicas",
             Self::Extra => "too many replicas",
             Self::Balance => "balance",
+            Self::Cancel => "its move cannot finish",
         }
     }
 }
@@ -66,8 +71,12 @@ pub struct NodeAvailability {
 
 /// Returns the next step, if there is anything to do.
 pub fn next(state: &MetaState, availability: &NodeAvailability) -> Option<Step> {
-    evacuate(state, availability)
+    // Removed nodes come first, because no new placement may name one. Drains come after repairs,
+    // because they wait for all other moves.
+    evacuate(state, availability, Reason::Removed)
+        .or_else(|| evacuate(state, availability, Reason::Lost))
         .or_else(|| add_missing(state, availability))
+        .or_else(|| evacuate(state, availability, Reason::Drain))
         .or_else(|| remove_extra(state, availability))
         .or_else(|| balance_replicas(state, availability))
         .or_else(|| balance_leaders(state, availability))
@@ -137,32 +146,56 @@ fn step(shard: usize, placement: &Placement, to: Vec<u64>, reason: Reason) -> Op
     })
 }
 
-/// Moves replicas away from nodes that are draining, removed or lost, if another node can take
-/// them.
-fn evacuate(state: &MetaState, availability: &NodeAvailability) -> Option<Step> {
-    let why = |member: &u64| match state.members.get(member).map(|member| member.state) {
-        Some(MemberState::Draining) => Some(Reason::Drain),
+/// Why a member should have no replicas, if so.
+fn why_leaving(state: &MetaState, availability: &NodeAvailability, member: &u64) -> Option<Reason> {
+    match state.members.get(member).map(|member| member.state) {
         Some(MemberState::Removed) => Some(Reason::Removed),
         _ if availability.lost.contains(member) => Some(Reason::Lost),
+        Some(MemberState::Draining) => Some(Reason::Drain),
         _ => None,
-    };
+    }
+}
+
+/// Places a moving shard on its current `voters` again, if the move waits for a node that is
+/// leaving, or would end without a majority. Otherwise it would hold up other moves for ever.
+pub fn cancel(
+    state: &MetaState,
+    availability: &NodeAvailability,
+    shard: u16,
+    voters: &BTreeSet<u64>,
+) -> Option<Step> {
+    let why = |member: &u64| why_leaving(state, availability, member);
+    let placement = state.placement.get(usize::from(shard))?;
+    let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
+    let can_vote = |member: &u64| matches!(why(member), None | Some(Reason::Drain));
+    if wanted.difference(voters).all(|newcomer| why(newcomer).is_none())
+        && has_quorum(&wanted, &wanted.iter().copied().filter(can_vote).collect())
+    {
+        return None;
+    }
+    let kept = placement.replicas.iter().filter(|member| voters.contains(member));
+    let to = kept.chain(voters.difference(&wanted)).copied();
+    let to = to.filter(|member| why(member) != Some(Reason::Removed)).collect();
+    step(usize::from(shard), placement, to, Reason::Cancel)
+}
+
+/// Moves a replica away from a node that is leaving for this reason, if another node can take it.
+fn evacuate(state: &MetaState, availability: &NodeAvailability, reason: Reason) -> Option<Step> {
+    let why = |member: &u64| why_leaving(state, availability, member);
+    let is_present = |member: &u64| why(member) != Some(Reason::Removed);
     movable_shards(state, availability).find_map(|(shard, placement)| {
-        let (at, reason) = placement
-            .replicas
-            .iter()
-            .enumerate()
-            .find_map(|(at, member)| why(member).map(|reason| (at, reason)))?;
+        let at = placement.replicas.iter().position(|member| why(member) == Some(reason))?;
+        let mut to = placement.replicas.clone();
         match least_loaded(state, availability, placement) {
             Some(target) => {
-                let mut to = placement.replicas.clone();
                 to[at] = target;
+                to.retain(is_present);
                 step(shard, placement, to, reason)
             }
             // No node can take the replica, and its current node will not return, so the group
             // shrinks.
-            None if reason == Reason::Removed && placement.replicas.len() > 1 => {
-                let mut to = placement.replicas.clone();
-                to.remove(at);
+            None if reason == Reason::Removed && to.iter().any(is_present) => {
+                to.retain(is_present);
                 step(shard, placement, to, reason)
             }
             // No node can take the replica, but another one can at least lead.
@@ -170,7 +203,6 @@ fn evacuate(state: &MetaState, availability: &NodeAvailability) -> Option<Step> 
                 let next = placement.replicas.iter().position(|member| {
                     why(member).is_none() && availability.alive.contains(member)
                 })?;
-                let mut to = placement.replicas.clone();
                 to.swap(0, next);
                 step(shard, placement, to, reason)
             }
@@ -272,7 +304,7 @@ fn balance_leaders(state: &MetaState, availability: &NodeAvailability) -> Option
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tallymesh_peer::NodeId;
     use tallymesh_storage::shard::initial_settings;
 
@@ -280,7 +312,7 @@ mod tests {
     use super::*;
     use crate::bootstrap::NodeDescriptor;
 
-    fn descriptor(number: u64) -> NodeDescriptor {
+    pub fn descriptor(number: u64) -> NodeDescriptor {
         NodeDescriptor {
             node: NodeId::from_member(number, 0),
             name: format!("n{number}"),
@@ -289,7 +321,7 @@ mod tests {
         }
     }
 
-    fn bootstrapped(nodes: u64, replication: u8) -> MetaState {
+    pub fn bootstrapped(nodes: u64, replication: u8) -> MetaState {
         let mut state = MetaState::default();
         let members = (1..=nodes).map(descriptor).collect();
         let asked_copies = Copies::Fixed(replication);

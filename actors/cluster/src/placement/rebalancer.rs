@@ -5,6 +5,7 @@
 //! replica that it replaces removed. A leader that is not the preferred one transfers its
 //! leadership. Acknowledged writes are never at risk, and new ones wait only during a transfer.
 
+mod moves;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +21,15 @@ use rand::rngs::StdRng;
 use tallymesh_peer::names::node_names;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_replica::raft::{Peer, RaftReplica, has_quorum};
+use tallymesh_replica::raft::{Peer, RaftReplica};
 use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
 use tallymesh_supervision::Context;
 
+use self::moves::Moves;
 use self::steps::{GroupStep, next_step, with_store_access};
-use super::plan::{self, NodeAvailability, Reason};
+use super::plan::NodeAvailability;
 use crate::bootstrap::{Membership, NodeDescriptor};
+use crate::meta::group::voters::can_change_to;
 use crate::meta::group::{META, MetaGroup};
 use crate::meta::settings::Copies;
 use crate::meta::tenants::TenantRecord;
@@ -36,9 +39,6 @@ use crate::{Cluster, REQUEST_TIMEOUT};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of groups that this node changes concurrently.
 const STEPS_AT_ONCE: usize = 8;
-/// Maximum number of shards that get new replicas at the same time. They share the bandwidth of
-/// `peer.bulk_rate`.
-const COPIES_AT_ONCE: usize = 4;
 /// Timeout for committing a membership change.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(10);
 /// A preferred leader must have been up for this long before it gets its leadership back. This
@@ -253,7 +253,7 @@ async fn step(
     let Some((change, retain)) = change else { return };
     if let ChangeMembers::ReplaceAllVoters(voters) = &change
         && group.joint.is_none()
-        && !has_quorum(voters, &cluster.connected())
+        && !can_change_to(voters, &group.voters, &cluster.connected())
     {
         return;
     }
@@ -329,23 +329,10 @@ async fn lead_cluster(cluster: &Cluster, meta: &MetaGroup, absent: &mut BTreeMap
         .await;
 }
 
-/// Moves shards to where they should be. Several can get missing replicas at the same time; other
-/// moves happen one by one.
-async fn place_shards(cluster: &Cluster, meta: &MetaGroup, mut availability: NodeAvailability) {
-    let progress = cluster.progress(&meta.state());
-    let mut moving = progress.moving.len();
-    availability.busy = progress.moving.union(&progress.leaderless).copied().collect();
-    while moving < COPIES_AT_ONCE
-        && let Some(step) = plan::next(&meta.state(), &availability)
-    {
-        let adds = matches!(step.reason, Reason::Missing | Reason::Lost | Reason::Removed);
-        // Nothing is rebalanced while any shard has no leader, because an operator may be working
-        // on that shard.
-        if !adds
-            && (moving > 0 || !progress.leaderless.is_empty() && step.reason == Reason::Balance)
-        {
-            return;
-        }
+/// Moves shards to where they should be.
+async fn place_shards(cluster: &Cluster, meta: &MetaGroup, availability: NodeAvailability) {
+    let mut moves = Moves::new(&meta.state(), availability, |shard| cluster.led_group(shard));
+    while let Some(step) = moves.next(&meta.state()) {
         tracing::info!(
             shard = step.shard,
             from = node_names(step.from.iter().copied()),
@@ -360,53 +347,20 @@ async fn place_shards(cluster: &Cluster, meta: &MetaGroup, mut availability: Nod
             }
             Err(_) => return,
         }
-        availability.busy.insert(step.shard);
-        moving += 1;
-        if !adds {
-            return;
-        }
-    }
-}
-
-/// Shards that have not reached their placement yet.
-#[derive(Default)]
-struct Progress {
-    moving: BTreeSet<u16>,
-    /// Shards without a known leader that has a majority. They cannot move, and so must not count
-    /// towards [`COPIES_AT_ONCE`].
-    leaderless: BTreeSet<u16>,
-}
-
-impl Progress {
-    /// `led` is what the shard's leader reports: whether it has a majority, and the voters.
-    fn note(&mut self, shard: u16, wanted: &BTreeSet<u64>, led: Option<(bool, BTreeSet<u64>)>) {
-        match led {
-            Some((false, _)) | None => drop(self.leaderless.insert(shard)),
-            Some((_, voters)) if voters == *wanted => {}
-            Some(_) => drop(self.moving.insert(shard)),
-        }
     }
 }
 
 impl Cluster {
-    fn progress(&self, state: &MetaState) -> Progress {
-        let (mut progress, connected, now) = (Progress::default(), self.connected(), self.now());
-        for (shard, placement) in state.placement.iter().enumerate() {
-            let shard = shard as u16;
-            let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
-            let local = self
-                .replica(ShardId(shard))
-                .map(|replica| replica.group())
-                .filter(|group| group.leads);
-            let led = match local {
-                Some(group) => Some((group.has_majority(&connected), group.voters)),
-                None => self.inner.leaders.of(shard, now).map(|heard| {
-                    (heard.lead.has_majority, heard.lead.voters.into_iter().collect())
-                }),
-            };
-            progress.note(shard, &wanted, led);
+    /// What a shard's leader reports: whether it has a majority, and the voters.
+    fn led_group(&self, shard: u16) -> Option<(bool, BTreeSet<u64>)> {
+        let local = self.replica(ShardId(shard)).map(|replica| replica.group());
+        match local.filter(|group| group.leads) {
+            Some(group) => Some((group.has_majority(&self.connected()), group.voters)),
+            None => {
+                let lead = self.inner.leaders.of(shard, self.now())?.lead;
+                Some((lead.has_majority, lead.voters.into_iter().collect()))
+            }
         }
-        progress
     }
 }
 
@@ -455,19 +409,6 @@ mod tests {
             "another leader may have dropped them"
         );
         assert!(!pending_settings.is_pending(ShardId(5), &at(7, 119)), "another shard");
-    }
-
-    #[test]
-    fn a_shard_without_a_majority_is_not_moved_and_holds_up_no_other_move() {
-        let (placed, other) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5]));
-        let mut progress = Progress::default();
-        for (shard, has_majority, voters) in
-            [(0, true, &placed), (1, true, &other), (2, false, &placed), (3, false, &other)]
-        {
-            progress.note(shard, &placed, Some((has_majority, voters.clone())));
-        }
-        assert_eq!(progress.moving, BTreeSet::from([1]));
-        assert_eq!(progress.leaderless, BTreeSet::from([2, 3]));
     }
 
     #[test]

@@ -156,12 +156,15 @@ async fn close_removed(cluster: &Cluster, state: &MetaState) {
         }
         let group = replica.group();
         // The shard's leader, in a term at least as new as this replica's, does not count it as a
-        // member.
+        // member. Until that is committed, an election may still need this replica.
         let heard = cluster.inner.leaders.of(shard.0, cluster.now());
         let removed = heard.is_some_and(|heard| {
             let is_in_group = heard.lead.voters.contains(&cluster.inner.me)
                 || heard.lead.learners.contains(&cluster.inner.me);
-            heard.leader != cluster.inner.me && heard.lead.term >= group.term && !is_in_group
+            heard.leader != cluster.inner.me
+                && heard.lead.term >= group.term
+                && heard.lead.membership_committed
+                && !is_in_group
         });
         if removed {
             tracing::info!(%shard, "closed a replica that its shard no longer needs");

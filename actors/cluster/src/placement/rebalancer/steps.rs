@@ -103,10 +103,11 @@ pub fn next_step(
         let is_safe = waited_for.is_empty() || !grown.len().is_multiple_of(2);
         return if is_safe { GroupStep::ChangeVoters(grown) } else { GroupStep::Wait };
     }
+    // The voter that lags most goes first: it may be down, and then the others are needed.
+    let unwanted = group.voters.difference(&wanted).copied().filter(|member| *member != me);
+    let goes = unwanted.min_by_key(|member| group.matched.get(member).copied());
     if let Some(new) = come.first() {
         // The replaced member leaves in the same change, unless it leads.
-        let goes =
-            group.voters.iter().copied().find(|member| !wanted.contains(member) && *member != me);
         return GroupStep::ChangeVoters(
             group
                 .voters
@@ -120,9 +121,7 @@ pub fn next_step(
     if !waited_for.is_empty() {
         return GroupStep::Wait;
     }
-    if let Some(left) =
-        group.voters.iter().copied().find(|member| !wanted.contains(member) && *member != me)
-    {
+    if let Some(left) = goes {
         return GroupStep::ChangeVoters(
             group.voters.iter().copied().filter(|member| *member != left).collect(),
         );

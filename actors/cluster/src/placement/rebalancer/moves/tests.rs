@@ -1,0 +1,144 @@
+//! Runs the planner and the leaders' steps together, while nodes come, die and are removed.
+
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{Rng, SeedableRng};
+use tallymesh_replica::raft::Group;
+
+use super::*;
+use crate::meta::group::voters::can_change_to;
+use crate::meta::settings::{Copies, SettingsChange};
+use crate::meta::{MemberState, MetaCommand, Placement};
+use crate::placement::plan::tests::{bootstrapped, descriptor};
+use crate::placement::rebalancer::steps::{GroupStep, next_step};
+
+const SEEDS: u64 = 300;
+const SHARDS: usize = 6;
+const ROUNDS_MAX: usize = 500;
+
+struct Fleet {
+    state: MetaState,
+    nodes: NodeAvailability,
+    groups: Vec<Group>,
+}
+
+impl Fleet {
+    fn new(size: u64, copies: u8) -> Self {
+        let mut state = bootstrapped(size, copies);
+        state.placement.truncate(SHARDS);
+        let group = |placement: &Placement| Group {
+            voters: placement.replicas.iter().copied().collect(),
+            is_membership_committed: true,
+            ..Group::default()
+        };
+        let groups = state.placement.iter().map(group).collect();
+        let nodes = NodeAvailability { alive: (1..=size).collect(), ..NodeAvailability::default() };
+        Self { state, nodes, groups }
+    }
+
+    /// Lets each leader take one step, and plans. Returns whether anything changed.
+    fn round(&mut self) -> bool {
+        let (alive, mut has_changed) = (&self.nodes.alive, false);
+        let ready = alive.iter().copied().filter(|node| self.state.is_active(*node)).collect();
+        for (group, placement) in self.groups.iter_mut().zip(&self.state.placement) {
+            assert!(group.has_majority(alive), "{group:?}");
+            let candidates = group.leader.iter().chain(&group.voters);
+            let leader = candidates.copied().find(|node| alive.contains(node)).expect("a voter");
+            group.leader = Some(leader);
+            group.last_log_index += 1_000;
+            for member in group.voters.union(&group.learners).filter(|it| alive.contains(it)) {
+                group.matched.insert(*member, group.last_log_index);
+            }
+            match next_step(group, placement, leader, &ready) {
+                GroupStep::AddLearner(member) => group.learners.extend([member]),
+                GroupStep::RemoveLearner(member) => group.learners.retain(|it| *it != member),
+                GroupStep::Transfer(target) => group.leader = Some(target),
+                GroupStep::ChangeVoters(voters) if can_change_to(&voters, &group.voters, alive) => {
+                    group.learners.retain(|it| !voters.contains(it));
+                    group.voters = voters;
+                }
+                _ => continue,
+            }
+            has_changed = true;
+        }
+        let led = |shard: u16| Some((true, self.groups[usize::from(shard)].voters.clone()));
+        let mut moves = Moves::new(&self.state, self.nodes.clone(), led);
+        while let Some(step) = moves.next(&self.state) {
+            assert_eq!(self.state.apply(step.command()), Ok(()), "{step:?}");
+            has_changed = true;
+        }
+        has_changed
+    }
+
+    /// One fault, or one command of an operator. No shard loses its majority by it.
+    fn disturb(&mut self, rng: &mut StdRng) {
+        let (member, _) = self.state.present().choose(rng).expect("a member");
+        let set = |state| MetaCommand::SetMemberState { member, state };
+        let mut others = self.nodes.alive.clone();
+        let is_alive = others.remove(&member);
+        let command = match rng.random_range(0..8) {
+            0 => {
+                let number = self.state.members.len() as u64 + 1;
+                self.nodes.alive.insert(number);
+                MetaCommand::Admit { joining: descriptor(number), dead: Vec::new() }
+            }
+            1 => set(MemberState::Draining),
+            2 => set(MemberState::Active),
+            3 => MetaCommand::Set(SettingsChange::copies(Copies::Fixed(rng.random_range(1..=5)))),
+            _ if is_alive => {
+                if self.groups.iter().all(|group| group.has_majority(&others)) {
+                    self.nodes.alive = others;
+                }
+                return;
+            }
+            4 => return self.nodes.lost.extend([member]),
+            _ => set(MemberState::Removed),
+        };
+        // The number of copies may be refused.
+        let _ = self.state.apply(command);
+    }
+
+    /// Checks that all moves end, and that no shard does without a node that it could have.
+    fn assert_settles(&mut self) {
+        let members = self.state.present().map(|(member, _)| member);
+        self.nodes.lost = members.filter(|member| !self.nodes.alive.contains(member)).collect();
+        assert!((0..ROUNDS_MAX).any(|_| !self.round()), "shards move in circles");
+        let good = self.nodes.alive.iter().copied().filter(|node| self.state.is_active(*node));
+        let good: BTreeSet<u64> = good.collect();
+        let copies = usize::from(self.state.copies()).min(good.len());
+        for (group, placement) in self.groups.iter().zip(&self.state.placement) {
+            let seen = format!("{group:?}, {placement:?}, {:?}, good: {good:?}", self.nodes);
+            assert_eq!(group.voters, BTreeSet::from_iter(placement.replicas.clone()), "{seen}");
+            assert_eq!(group.voters.intersection(&good).count(), copies, "{seen}");
+            assert!(group.learners.is_empty(), "{seen}");
+        }
+    }
+}
+
+#[test]
+fn shards_get_their_copies_whatever_happens_to_nodes_during_moves() {
+    for seed in 0..SEEDS {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let size: u8 = rng.random_range(2..=7);
+        let mut fleet = Fleet::new(u64::from(size), rng.random_range(1..=size.min(5)));
+        for _ in 0..rng.random_range(1..25) {
+            fleet.disturb(rng);
+            for _ in 0..rng.random_range(0..4) {
+                fleet.round();
+            }
+        }
+        println!("seed {seed}");
+        fleet.assert_settles();
+    }
+}
+
+#[test]
+fn a_shard_without_a_majority_is_not_moved_and_holds_up_no_other_move() {
+    let Fleet { mut state, nodes, .. } = Fleet::new(3, 3);
+    state.placement.truncate(4);
+    let (placed, other) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5]));
+    let led = [(true, placed.clone()), (true, other.clone()), (false, placed), (false, other)];
+    let moves = Moves::new(&state, nodes, |shard| led.get(usize::from(shard)).cloned());
+    assert_eq!(moves.moving, BTreeSet::from([1]));
+    assert_eq!(moves.leaderless, BTreeSet::from([2, 3]));
+}
