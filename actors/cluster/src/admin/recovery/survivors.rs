@@ -41,11 +41,14 @@ impl Survivors {
         if best.contains(&me) { Vec::new() } else { best }
     }
 
-    /// Whether most voters are sound, by the latest membership. `None` if nobody has reported one.
+    /// Whether most voters have a usable log, by the latest membership. `None` if nobody has
+    /// reported one.
     pub fn have_majority(&self, group: ShardId) -> Option<bool> {
         let known = self.usable(group).map(|(_, log)| log).filter(|log| !log.voters.is_empty());
         let LastLog { voters, joint, .. } = known.max_by_key(|log| position(log))?.clone();
-        Some(Group { voters, joint, ..Group::default() }.has_majority(&self.sound(group)))
+        // An outdated membership may name a node that has deleted its replica since.
+        let with_log = self.usable(group).map(|(member, _)| member).collect();
+        Some(Group { voters, joint, ..Group::default() }.has_majority(&with_log))
     }
 }
 
@@ -87,6 +90,11 @@ mod tests {
     fn a_node_without_a_replica_goes_by_the_voters_that_others_know() {
         let with = |voters| survivors([vec![], log(1, 8, voters)]).have_majority(SHARD);
         assert_eq!([&[2, 3, 4][..], &[2], &[]].map(with), [Some(false), Some(true), None]);
+    }
+
+    #[test]
+    fn a_node_that_has_deleted_its_replica_does_not_vote() {
+        assert_eq!(survivors([vec![], log(1, 8, &[1, 2, 3])]).have_majority(SHARD), Some(false));
     }
 
     #[test]
