@@ -10,12 +10,12 @@ use futures::future::join_all;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::FORMAT_SETTINGS;
 use tallymesh_replica::ShardStatus;
-use tallymesh_replica::raft::RaftReplica;
 
 use super::Cluster;
 use super::detector::failovers::{self, Takeover};
 use super::messages::{Ask, NodeStatus};
 use super::meta::audit::{Author, with_audit_entry};
+use super::meta::group::META;
 use super::meta::settings::{Copies, SettingsChange};
 use super::meta::{MemberState, MetaCommand, MetaState};
 use super::placement::plan::{self, NodeAvailability, Step};
@@ -125,8 +125,7 @@ impl Cluster {
         let shards: Vec<ClusterShard> = (0..state.placement.len() as u16)
             .map(|shard| self.shard_view(&state, shard, &known))
             .collect();
-        let voters =
-            self.meta().map(|meta| RaftReplica::group_of(&meta.raft()).voters).unwrap_or_default();
+        let voters = self.group_of(META).voters;
         let node = |(number, _)| ClusterNode {
             votes: voters.contains(&number),
             ..self.node_view(&state, number, &shards, known.get(&number))
@@ -418,6 +417,14 @@ impl Cluster {
                 return Err(AdminError(format!(
                     "node {name} is up and active: drain it first (tallymesh cluster drain \
                      {name}), or stop it"
+                )));
+            }
+            let (metadata, others) =
+                (self.group_of(META), &self.connected() - &BTreeSet::from([member]));
+            if view.metadata_leader == Some(member) || !metadata.has_majority(&others) {
+                return Err(AdminError(format!(
+                    "the cluster's metadata still depends on node {name}: try again in a moment. \
+                     If other nodes are down, start or remove those first"
                 )));
             }
         }

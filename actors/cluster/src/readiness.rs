@@ -113,10 +113,10 @@ impl Cluster {
     /// The voters of the metadata group that this node does not reach, if the rest are no majority.
     /// Unlike [`Self::can_decide`], this ignores elections, which are worth waiting for.
     pub fn missing_metadata_voters(&self) -> Option<Vec<u64>> {
-        let (voters, connected) = (self.voters_of(META), self.connected());
+        let (group, connected) = (self.group_of(META), self.connected());
         // A node that joins may not know the voters yet.
-        (!voters.is_empty() && !has_quorum(&voters, &connected))
-            .then(|| voters.difference(&connected).copied().collect())
+        (!group.voters.is_empty() && !group.has_majority(&connected))
+            .then(|| group.voters.difference(&connected).copied().collect())
     }
 
     /// Checks that the metadata group has a leader that a majority of its voters follows, as far as

@@ -448,7 +448,7 @@ impl MetaGroup {
             return false;
         }
         if let Some(voters) = group.voters_after_joint(self.me) {
-            return self.change(ChangeMembers::ReplaceAllVoters(voters), true).await;
+            return self.change(ChangeMembers::ReplaceAllVoters(voters)).await;
         }
         let state = self.state();
         let wanted = choose_voters(&state, &group.voters, alive, lost, self.me);
@@ -459,7 +459,7 @@ impl MetaGroup {
         let is_in = |number: &u64| group.voters.contains(number) || group.learners.contains(number);
         if let Some((number, peer)) = present.iter().find(|(number, _)| !is_in(number)) {
             return self
-                .change(ChangeMembers::AddNodes(BTreeMap::from([(*number, peer.clone())])), true)
+                .change(ChangeMembers::AddNodes(BTreeMap::from([(*number, peer.clone())])))
                 .await;
         }
         // A voter that lags behind would delay every commit until it has caught up. One that has
@@ -473,17 +473,20 @@ impl MetaGroup {
             && can_change_to(&wanted, &group.voters, alive)
             && wanted.difference(&group.voters).all(has_all)
         {
-            return self.change(ChangeMembers::ReplaceAllVoters(wanted), true).await;
+            return self.change(ChangeMembers::ReplaceAllVoters(wanted)).await;
         }
         if let Some(gone) = group.learners.iter().find(|learner| !present.contains_key(learner)) {
-            return self.change(ChangeMembers::RemoveNodes(BTreeSet::from([*gone])), true).await;
+            return self.change(ChangeMembers::RemoveNodes(BTreeSet::from([*gone]))).await;
         }
         false
     }
 
-    async fn change(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> bool {
+    /// Changes the members. A former voter leaves the group, and becomes a learner again later. If
+    /// it stayed, it alone might get the last entry of the change: then it could not lead, and
+    /// would refuse the vote that the others still need.
+    async fn change(&self, change: ChangeMembers<u64, Peer>) -> bool {
         const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
-        match tokio::time::timeout(CHANGE_TIME_MAX, self.raft().change_membership(change, retain))
+        match tokio::time::timeout(CHANGE_TIME_MAX, self.raft().change_membership(change, false))
             .await
         {
             Ok(Ok(_)) => true,

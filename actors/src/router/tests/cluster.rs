@@ -3,6 +3,7 @@
 
 mod joint;
 mod minority;
+mod shrinking;
 mod transfers;
 
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -17,7 +17,8 @@ const VOTERS_MIN: usize = 3;
 /// The number of voters is odd: an even number tolerates no additional failure, and with two voters
 /// the failure of either stops the group. Draining and long-lost nodes vote only if there would be
 /// fewer than three voters without them: they will not come back, and the next failure must not
-/// cost the majority.
+/// cost the majority. If all nodes but one have been drained, that one votes alone, so that the
+/// others can be stopped.
 pub fn choose_voters(
     state: &MetaState,
     voters: &BTreeSet<u64>,
@@ -27,6 +28,13 @@ pub fn choose_voters(
 ) -> BTreeSet<u64> {
     let stays = |member: &u64| state.is_active(*member) && !lost.contains(member);
     let mut members: Vec<u64> = state.present().map(|(member, _)| member).collect();
+    let is_in_use = |it: &u64| state.is_active(*it) || state.shards_of(*it).next().is_some();
+    if let [last] = Vec::from_iter(members.iter().copied().filter(is_in_use))[..]
+        && stays(&last)
+    {
+        // It needs a vote before it can take over.
+        return if last == me { [me].into() } else { voters | &BTreeSet::from([last]) };
+    }
     let staying = members.iter().filter(|member| stays(member)).count();
     let odd = |count: usize| count - usize::from(count.is_multiple_of(2));
     let count = match (staying, members.len()) {
@@ -38,8 +46,8 @@ pub fn choose_voters(
         }
     };
     members.sort_by_key(|member| {
-        let is_away = !alive.contains(member) && !voters.contains(member);
-        (*member != me, !stays(member), is_away, !voters.contains(member), *member)
+        let (is_down, is_new) = (!alive.contains(member), !voters.contains(member));
+        (*member != me, !stays(member), is_down && is_new, is_new, is_down, *member)
     });
     members.into_iter().take(count).collect()
 }
@@ -59,7 +67,7 @@ mod tests {
     use tallymesh_peer::NodeId;
 
     use super::*;
-    use crate::meta::{Member, MemberState};
+    use crate::meta::{Member, MemberState, Placement};
 
     fn state(active: &[u64], draining: &[u64]) -> MetaState {
         let member = |number: &u64, state| {
@@ -121,6 +129,21 @@ mod tests {
             set(&[1, 2, 5]),
             "whoever leads hands over first"
         );
+    }
+
+    #[test]
+    fn a_voter_that_is_down_is_the_first_to_go_when_the_group_shrinks() {
+        let (state, all) = (state(&[1, 2, 3, 4], &[5]), set(&[1, 2, 3, 4, 5]));
+        assert_eq!(choose_voters(&state, &all, &set(&[1, 3, 4, 5]), &set(&[]), 1), set(&[1, 3, 4]));
+    }
+
+    #[test]
+    fn the_last_node_in_use_takes_over_and_votes_alone() {
+        let (mut state, both) = (state(&[2], &[1]), set(&[1, 2]));
+        assert_eq!(choose_voters(&state, &set(&[1]), &both, &set(&[]), 1), both);
+        assert_eq!(choose_voters(&state, &both, &both, &set(&[]), 2), set(&[2]));
+        state.placement = vec![Placement { replicas: vec![2, 1], generation: 1 }];
+        assert_eq!(choose_voters(&state, &both, &both, &set(&[]), 2), both, "1 keeps a copy");
     }
 
     #[test]

@@ -41,6 +41,8 @@ async fn interrupted(voters: fn(u64, [u64; 2]) -> BTreeSet<u64>) -> Vec<Node> {
     // The first poll proposes the joint configuration, and only a later one would end it.
     assert_eq!(replica.change(ChangeMembers::ReplaceAllVoters(voters), false).now_or_never(), None);
     until("all know of it", || nodes.iter().all(|node| group_on(node).joint.is_some())).await;
+    // Its connections go first, or it would hand over its leadership.
+    leader.1.shutdown().await;
     leader.0.shutdown().await;
     until("it is gone", || nodes.iter().all(|node| node.1.connected().len() == 2)).await;
     nodes

@@ -125,10 +125,11 @@ pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     let plan: Plan = serde_json::from_value(answer).unwrap_or_default();
     let stay = staying(&before, &plan, &args.node);
     // A node without shards also stops being a voter if there are enough other voters. Otherwise
-    // the next node failure could cost the majority.
+    // the next node failure could cost the majority. The last node of a cluster votes alone.
     let others =
         before.nodes.iter().filter(|node| node.name != args.node && !node.draining).count();
-    let gives_up_vote = stay == 0 && others >= VOTERS_MIN;
+    let gives_up_vote =
+        stay == 0 && (others >= VOTERS_MIN || others == 1 && before.replication == 1);
     let left = |cluster: &Cluster| {
         let node = cluster.nodes.iter().find(|node| node.name == args.node);
         node.map_or(0, |node| {
