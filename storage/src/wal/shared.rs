@@ -16,7 +16,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::format::{NO_GROUP, Place};
 use super::obstacles::CurrentObstacle;
-use super::stats::{GroupStats, Pin, WalStats};
+use super::stats::{GroupStats, Pin, Spans, WalStats};
 use super::{CARRY_BYTES_MAX, Done, GroupState, LogEntry, WalOptions, segment};
 use crate::StorageError;
 use crate::disk::Disk;
@@ -96,6 +96,7 @@ struct State {
     /// many have arrived.
     is_gathering: bool,
     stats: WalStats,
+    spans: Spans,
     /// Oldest segment that an active group still needs. `None` if that is the open one.
     oldest_segment: Option<u64>,
     /// Groups that have stopped; see [`super::Wal::set_aside`].
@@ -302,14 +303,13 @@ impl Shared {
         stats.slowest_sync = stats.slowest_sync.max(took);
     }
 
-    /// Updates the segment statistics. `needed` has the oldest segment of each group, and
-    /// `bytes_from` returns the size of the log from a segment on.
+    /// Updates the segment statistics. `needed` has the oldest segment of each group.
     pub fn record_segments(
         &self,
         (segments, newest): (u64, u64),
         removed: u64,
         needed: impl Iterator<Item = (u16, u64)>,
-        bytes_from: impl Fn(u64) -> u64,
+        spans: Spans,
     ) {
         let mut state = self.state.lock();
         let unsaved = |(group, oldest): (u16, u64)| match state.groups.get(&group) {
@@ -319,12 +319,8 @@ impl Shared {
             _ => Some(oldest),
         };
         let oldest = needed.filter_map(unsaved).min().unwrap_or(newest);
-        let (disk_bytes, held_bytes) = (bytes_from(0), bytes_from(oldest));
-        for index in state.groups.values_mut() {
-            let kept_bytes = index.oldest_saved_segment().map_or(0, &bytes_from);
-            index.catch_up_bytes = kept_bytes.saturating_sub(held_bytes);
-            index.span_bytes = index.oldest_unsaved().map_or(0, |(_, segment)| bytes_from(segment));
-        }
+        let (disk_bytes, held_bytes) = (spans.bytes_from(0), spans.bytes_from(oldest));
+        state.spans = spans;
         self.held_bytes.store(held_bytes, Ordering::Relaxed);
         state.oldest_segment = (oldest < newest).then_some(oldest);
         state.stats.segments = segments;
@@ -509,13 +505,15 @@ impl Shared {
 
     pub fn stats(&self) -> WalStats {
         let state = self.state.lock();
+        let span = |segment: Option<u64>| segment.map_or(0, |at| state.spans.bytes_from(at));
         let group = |(&group, index): (&u16, &GroupIndex)| GroupStats {
             group,
             entries: index.entries(),
             live_bytes: index.live_bytes,
             oldest_unsaved: index.oldest_unsaved().map(|(at, _)| at),
-            span_bytes: index.span_bytes,
-            catch_up_bytes: index.catch_up_bytes,
+            span_bytes: span(index.oldest_unsaved().map(|(_, segment)| segment)),
+            catch_up_bytes: span(index.oldest_saved_segment())
+                .saturating_sub(state.stats.held_bytes),
             is_set_aside: state.aside.contains(&group),
             damage: index.damage.as_ref().map(|damage| damage.error().to_string()),
         };

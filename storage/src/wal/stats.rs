@@ -59,3 +59,25 @@ pub struct Pin {
     /// See [`GroupStats::live_bytes`].
     pub live_bytes: u64,
 }
+
+/// The number of each segment, newest first, with the size of the log from there on.
+#[derive(Default)]
+pub(super) struct Spans(Vec<(u64, u64)>);
+
+impl Spans {
+    /// Takes the number and the size of each segment, newest first.
+    pub fn new(segments: impl Iterator<Item = (u64, u64)>) -> Self {
+        let mut total = 0;
+        let span = |(number, bytes): (u64, u64)| {
+            total += bytes;
+            (number, total)
+        };
+        Self(segments.map(span).collect())
+    }
+
+    /// Size of this segment and all later ones.
+    pub fn bytes_from(&self, segment: u64) -> u64 {
+        let count = self.0.partition_point(|(number, _)| *number >= segment);
+        self.0[..count].last().map_or(0, |(_, bytes)| *bytes)
+    }
+}

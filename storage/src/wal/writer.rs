@@ -14,6 +14,7 @@ use super::on_disk::GroupOnDisk;
 use super::segment::{self, Draft, OpenSegment, checkpoint};
 use super::shared::request::{Op, Request};
 use super::shared::{Placed, Shared, Work, Written};
+use super::stats::Spans;
 use super::{LogEntry, MARK_AFTER_IDLE, SEGMENT_AGE_MAX, WalOptions};
 use crate::clock::Clock;
 use crate::disk::{DIRECT_ALIGN, Disk};
@@ -529,18 +530,11 @@ impl WalWriter {
     }
 
     fn report_segments(&self, removed: u64) {
-        let from = |oldest: u64| {
-            self.closed
-                .iter()
-                .rev()
-                .take_while(|s| s.number >= oldest)
-                .map(|s| s.bytes)
-                .sum::<u64>()
-                + u64::from(self.end)
-        };
+        let closed = self.closed.iter().rev().map(|segment| (segment.number, segment.bytes));
+        let spans = Spans::new(std::iter::once((self.number, u64::from(self.end))).chain(closed));
         let needed =
             self.groups.iter().filter_map(|(id, group)| Some((*id, group.oldest_segment()?)));
         let segments = (self.closed.len() as u64 + 1, self.number);
-        self.shared.record_segments(segments, removed, needed, from);
+        self.shared.record_segments(segments, removed, needed, spans);
     }
 }

@@ -178,13 +178,13 @@ impl Maintenance {
                 self.wal.take_up(shard.parts.id.0);
             }
         }
-        let stats = self.wal.stats();
         let pins = self.wal.pinned_by();
         self.unpin(&pins, &running);
+        let stats = self.wal.stats();
         let free_bytes = self.free_bytes();
         let applied =
             running.iter().map(|s| (s.parts.id.0, s.parts.replica.status().applied_index));
-        self.carrier.check(now, &applied.collect(), free_bytes);
+        self.carrier.check(now, &stats.groups, &applied.collect(), free_bytes);
         let has_room = free_bytes >= SAVE_FREE_BYTES_MIN;
         let usage_of = |shard: &Arc<Shard>| {
             let status = shard.parts.replica.status();

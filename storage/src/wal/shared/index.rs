@@ -36,10 +36,6 @@ pub(in crate::wal) struct GroupIndex {
     saved: usize,
     /// Size of the records of all other entries.
     pub live_bytes: u64,
-    /// See [`crate::wal::GroupStats::catch_up_bytes`].
-    pub catch_up_bytes: u64,
-    /// See [`crate::wal::GroupStats::span_bytes`].
-    pub span_bytes: u64,
     /// Why the group was stopped.
     pub damage: Option<Arc<Damage>>,
 }

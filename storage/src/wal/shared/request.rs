@@ -153,7 +153,6 @@ pub(super) fn take_effect(index: &mut GroupIndex, sequence: u32, op: &Op) {
         Op::Carry { from, entries, .. } => {
             index.truncate(*from);
             append(index, sequence.wrapping_add(1), entries);
-            index.span_bytes = 0;
         }
         Op::Truncate { from } => index.truncate(*from),
         Op::Purge { upto, meta } => index.purge(*upto, meta.clone()),

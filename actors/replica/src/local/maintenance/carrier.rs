@@ -32,15 +32,22 @@ impl Carrier {
     }
 
     /// Starts to carry what is due. `applied` has the last applied entry of each running shard.
-    pub fn check(&mut self, now: Duration, applied: &BTreeMap<u16, u64>, free_bytes: u64) {
-        if let Some(Ok(failed)) = self.running.try_join_next() {
-            self.failed_at.extend(failed.into_iter().map(|group| (group, now)));
-        }
+    pub fn check(
+        &mut self,
+        now: Duration,
+        groups: &[GroupStats],
+        applied: &BTreeMap<u16, u64>,
+        free_bytes: u64,
+    ) {
         if !self.running.is_empty() {
+            if let Some(Ok(failed)) = self.running.try_join_next() {
+                self.failed_at.extend(failed.into_iter().map(|group| (group, now)));
+            }
+            // Even if the task has ended, `groups` may not show its work yet.
             return;
         }
         self.failed_at.retain(|_, at| now.saturating_sub(*at) < RETRY_AFTER);
-        let mut groups = due(&self.wal.stats().groups, applied, self.log_bytes_max, free_bytes);
+        let mut groups = due(groups, applied, self.log_bytes_max, free_bytes);
         groups.retain(|group| !self.failed_at.contains_key(group));
         if !groups.is_empty() {
             self.running.spawn(carry(self.wal.clone(), self.blocking, groups));
