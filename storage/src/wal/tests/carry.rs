@@ -4,7 +4,7 @@ use super::oracle::{Model, Oracle};
 use super::*;
 
 /// Entries 1 to 3 of group 1, followed by many segments that nobody needs.
-fn stuck(disk: &SimDisk) -> Opened {
+pub(super) fn stuck(disk: &SimDisk) -> Opened {
     let mut log = open(disk);
     log.append_now(1, entries(1, 3, 800)).unwrap();
     log.append_now(2, entries(1, 30, 400)).unwrap();

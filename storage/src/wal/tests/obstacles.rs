@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::carry::stuck;
 use super::oracle::Oracle;
 use super::*;
 use crate::wal::obstacles::Waiter;
@@ -15,10 +16,11 @@ fn leave_room(disk: &SimDisk, bytes: u64) {
 #[test]
 fn writes_continue_wherever_the_disk_was_full() {
     let in_new_segment = Arc::new(AtomicU64::new(0));
-    for seed in 0..12 {
+    for seed in 0..16 {
         let options = if seed % 2 == 0 { small() } else { ahead() };
         let (disk, mut oracle) = (SimDisk::new(), Oracle::new());
         let mut opened = try_open_with(&disk, options.clone()).unwrap();
+        oracle.carries = seed >= 12;
         // With `ahead`, this leaves zeroes that writes use up first.
         assert!(oracle.run(&mut opened, seed + 50, 3));
         leave_room(&disk, 0);
@@ -147,4 +149,69 @@ fn shutdown_ends_the_wait() {
         disk.kill();
         assert_eq!(open(&disk).wal.read(1, 0..9).unwrap(), entries(1, 1, 100));
     }
+}
+
+/// Checks that no power cut would now change the entries of a [`stuck`] log.
+fn assert_stuck_entries_are_durable(disk: &SimDisk, seed: u64) {
+    for unsynced in MODES {
+        let disk = disk.fork();
+        disk.crash(PowerCut { unsynced, seed });
+        let found = open(&disk).wal.read(1, 0..9).unwrap();
+        assert_eq!(found, entries(1, 3, 800), "seed {seed}, {unsynced:?}");
+    }
+}
+
+#[test]
+fn a_carry_that_is_given_up_on_a_full_disk_loses_no_entry() {
+    let is_enough = |count: &u64| {
+        let disk = SimDisk::new();
+        let mut log = stuck(&disk);
+        leave_room(&disk, 0);
+        let (full, mut pauses) = (disk.clone(), 0..*count);
+        log.writer.waiter.pause = Some(Box::new(move || {
+            leave_room(&full, 97);
+            pauses.next().is_some()
+        }));
+        let outcome = log.now(|wal, done| wal.carry_forward(1, done));
+        disk.set_capacity(None);
+        assert_stuck_entries_are_durable(&disk, *count);
+        outcome.is_ok()
+    };
+    let pauses = (0..100_u64).find(is_enough);
+    assert!(pauses > Some(20), "it waits within each entry, and then completes: {pauses:?}");
+}
+
+#[test]
+fn a_carry_outlasts_a_disk_that_fills_up_and_then_hangs() {
+    let disk = SimDisk::new();
+    let log = stuck(&disk);
+    let before = segments(&disk);
+    leave_room(&disk, 1_000);
+    let (done, carried) = told();
+    log.wal.carry_forward(1, done);
+    let (wal, mut thread) = (log.wal, WalThread::spawn(log.writer).unwrap());
+    while wal.obstacle().is_none() {
+        assert!(carried.try_recv().is_err(), "it neither fails nor succeeds");
+        std::thread::yield_now();
+    }
+
+    disk.hang();
+    disk.set_capacity(None);
+    let (done, appended) = told();
+    wal.append(1, entries(4, 4, 800), done);
+    let (hung, read, at_work) = (disk.fork(), wal.read(1, 0..9), wal.at_work_for(Duration::MAX));
+    let is_told = carried.try_recv().is_ok() || appended.try_recv().is_ok();
+    // Before any assertion, because a panic would wait for the thread.
+    disk.go_on();
+    assert!(!is_told && !at_work.is_zero());
+    assert_eq!(read.unwrap(), entries(1, 4, 800));
+    assert_eq!(segments(&hung), before);
+    assert_stuck_entries_are_durable(&hung, 1);
+
+    carried.recv().unwrap().unwrap();
+    appended.recv().unwrap().unwrap();
+    thread.close();
+    assert_eq!(segments(&disk).len(), 2);
+    disk.crash(PowerCut { unsynced: Unsynced::Drop, seed: 1 });
+    assert_eq!(open(&disk).wal.read(1, 0..9).unwrap(), entries(1, 4, 800));
 }

@@ -97,6 +97,14 @@ async fn carry(wal: Wal, blocking: Blocking, groups: Vec<u16>) -> Vec<u16> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use tallymesh_storage::clock::SystemClock;
+    use tallymesh_storage::disk::SimDisk;
+    use tallymesh_storage::wal::{LogEntry, WalOptions};
+
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -140,6 +148,30 @@ mod tests {
             due(&groups, &BTreeMap::new(), MAX, u64::MAX)
         };
         assert_eq!((beside(64), beside(65)), (vec![0, 1, 2], vec![0]));
+    }
+
+    #[tokio::test]
+    async fn a_group_that_failed_is_tried_again_after_a_pause() {
+        let (disk, clock) = (Arc::new(SimDisk::new()), Arc::new(SystemClock::new()));
+        let options = WalOptions { cache_bytes_max: 0, ..WalOptions::default() };
+        let mut log = Wal::open(disk.clone(), clock, Path::new("/log"), options).expect("opens");
+        let entry = LogEntry { index: 5, meta: Bytes::new(), body: Bytes::from(vec![1_u8; 4_000]) };
+        log.wal.append(1, vec![entry], Box::new(drop));
+        log.writer.step();
+        disk.flip_bit(Path::new("/log/000000000001.wal"), 2_000, 0).expect("damages the entry");
+
+        let mut carrier = Carrier::new(log.wal.clone(), Blocking::Inline, MAX);
+        let mut is_carrying = |now: Duration| {
+            carrier.check(now, &[group(1, 1, 129)], &BTreeMap::new(), u64::MAX);
+            !carrier.running.is_empty()
+        };
+        for now in [Duration::ZERO, RETRY_AFTER] {
+            assert!(is_carrying(now));
+            while is_carrying(now) {
+                tokio::task::yield_now().await;
+            }
+            assert!(!is_carrying(now + RETRY_AFTER - Duration::from_millis(1)));
+        }
     }
 
     #[test]
