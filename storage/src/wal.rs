@@ -324,8 +324,8 @@ impl Wal {
     }
 
     /// Size of the log from the oldest entry that an active group still needs, in bytes. It is
-    /// cheap enough to be checked for every request. Entries that only groups [set
-    /// aside](Wal::set_aside) need are not included, because the other groups cannot free them.
+    /// cheap enough to be checked for every request. What only damaged groups and those [set
+    /// aside](Wal::set_aside) need is not included, because the other groups cannot free it.
     pub fn held_bytes(&self) -> u64 {
         self.shared.held_bytes()
     }

@@ -314,9 +314,11 @@ impl Shared {
         let mut state = self.state.lock();
         let unsaved = |(group, oldest): (u16, u64)| match state.groups.get(&group) {
             _ if state.aside.contains(&group) => None,
+            // Nobody may be there to set it aside: it may have moved away, or be `NO_GROUP`.
+            Some(index) if index.damage.is_some() => None,
             // `oldest` still includes saved entries, and those whose purge is only queued.
-            Some(index) if index.damage.is_none() => Some(index.oldest_unsaved()?.1),
-            _ => Some(oldest),
+            Some(index) => Some(index.oldest_unsaved()?.1),
+            None => Some(oldest),
         };
         let oldest = needed.filter_map(unsaved).min().unwrap_or(newest);
         let (disk_bytes, held_bytes) = (spans.bytes_from(0), spans.bytes_from(oldest));
@@ -517,6 +519,7 @@ impl Shared {
             is_set_aside: state.aside.contains(&group),
             damage: index.damage.as_ref().map(|damage| damage.error().to_string()),
         };
+        let damage = state.groups.values().find_map(|index| index.damage.as_ref());
         WalStats {
             queued_bytes: state.queued_bytes as u64,
             cached_bytes: state.cache.bytes() as u64,
@@ -526,6 +529,7 @@ impl Shared {
                 .filter(|(number, _)| **number != NO_GROUP)
                 .map(group)
                 .collect(),
+            damage: damage.map(|damage| damage.error().to_string()),
             poisoned: state.poisoned.clone(),
             ..state.stats.clone()
         }

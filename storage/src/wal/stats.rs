@@ -26,6 +26,8 @@ pub struct WalStats {
     pub slowest_sync: Duration,
     pub segments_removed: u64,
     pub groups: Vec<GroupStats>,
+    /// Damage that has stopped a group, known or not. No segment from there on is removed.
+    pub damage: Option<String>,
     /// Why the log accepts no more requests.
     pub poisoned: Option<String>,
 }

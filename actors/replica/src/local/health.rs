@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tallymesh_protocol::hash::named_shards;
 use tallymesh_protocol::limits::SHARDS_MAX;
-use tallymesh_storage::wal::Wal;
+use tallymesh_storage::wal::{Wal, WalStats};
 use tallymesh_storage::{Obstacle, StorageError};
 
 use super::LocalShards;
@@ -108,13 +108,70 @@ impl LocalShards {
             if shards.is_empty() { "the metadata".to_owned() } else { named_shards(&shards) };
         Some(format!(
             "the log is full, so the shards that this node leads refuse events. It waits for a \
-             snapshot of {whose}; if that lasts, check the disk and that a majority of replicas runs"
+             snapshot of {whose}; if that lasts, check the disk and that a majority of replicas \
+             runs, or raise log.max"
         ))
+    }
+
+    /// Says what makes the log grow beyond its limit, as text for operators.
+    pub fn growing_log_warning(&self) -> Option<String> {
+        growing_log(&self.log_stats(), self.inner.options.log_bytes_max)
     }
 
     /// Whether the next snapshots will free disk space, because the current ones still refer to
     /// files of windows that were deleted.
     pub fn makes_room(&self) -> bool {
         self.running().iter().any(|shard| shard.parts.stop.get().is_none() && shard.makes_room())
+    }
+}
+
+fn growing_log(stats: &WalStats, log_bytes_max: u64) -> Option<String> {
+    // Entries that can be carried forward have moved long before this.
+    let bytes_max = log_bytes_max.saturating_mul(2);
+    let pins = stats.groups.iter().filter(|g| g.is_set_aside && g.span_bytes > bytes_max);
+    let shards: Vec<u16> = pins.map(|g| g.group).collect();
+    let why = match &stats.damage {
+        Some(damage) if stats.disk_bytes > bytes_max => format!(
+            "its files are kept for repair ({damage}). A single node needs `tallymesh salvage`, \
+             and a node of a fleet an empty directory"
+        ),
+        _ if shards.is_empty() => return None,
+        _ => format!(
+            "its files are kept for {} (stopped or moved away). Repair what has stopped",
+            named_shards(&shards)
+        ),
+    };
+    Some(format!(
+        "the log has grown to {} MiB and may fill the disk, because {why}. Delete nothing, and \
+         read ops/damaged-files.md first",
+        stats.disk_bytes >> 20
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_storage::wal::GroupStats;
+
+    use super::*;
+
+    #[test]
+    fn a_long_log_is_only_blamed_on_damage_or_on_stopped_shards_with_old_entries() {
+        let group = |group, is_set_aside, span_bytes| GroupStats {
+            group,
+            entries: Some((1, 1)),
+            live_bytes: 1,
+            oldest_unsaved: Some(1),
+            span_bytes,
+            catch_up_bytes: 0,
+            is_set_aside,
+            damage: None,
+        };
+        let groups = vec![group(0, false, 300), group(1, true, 200), group(2, true, 201)];
+        let mut stats = WalStats { disk_bytes: 300, groups, ..WalStats::default() };
+        assert!(growing_log(&stats, 100).expect("warns").contains("kept for shard 2 "));
+        assert_eq!(growing_log(&stats, 101), None);
+        stats.damage = Some("7.wal".to_owned());
+        assert!(growing_log(&stats, 101).expect("warns").contains("7.wal"));
+        assert_eq!(growing_log(&stats, 150), None);
     }
 }

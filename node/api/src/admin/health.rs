@@ -203,6 +203,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(clock_is_off(app))
         .chain(app.router.local().log_time_warning(&*app.router.clock()))
         .chain(app.router.local().full_log_warning())
+        .chain(app.router.local().growing_log_warning())
         .chain(app.clickhouse.iter().flat_map(|export| export.warnings()))
         .chain(fleet::warnings(&app.router))
         .chain(audit.map(|(told, _)| told))

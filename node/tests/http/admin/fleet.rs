@@ -507,3 +507,17 @@ async fn health_says_what_keeps_the_log_full() {
         () = overfill_log(&node) => panic!("the log took everything"),
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_names_a_shard_that_has_too_much_to_be_carried() {
+    let node = TestNode::start_with(small_log).await;
+    let half = tallymesh_storage::wal::CARRY_BYTES_MAX as usize / 2;
+    let entry = |index| LogEntry { index, meta: Default::default(), body: vec![0; half].into() };
+    node.node().app().router.local().log().append(8, vec![entry(1), entry(2)], Box::new(drop));
+    in_time("the warning", async {
+        while !node.text("/health").await.contains("its files are kept for shard 8") {
+            pause().await;
+        }
+    })
+    .await;
+}

@@ -128,3 +128,16 @@ fn damaged_entries_are_not_carried_and_the_others_continue() {
     assert_eq!(segments(&disk), before);
     log.append_now(2, entries(31, 31, 10)).unwrap();
 }
+
+#[test]
+fn a_damaged_group_keeps_its_segments_without_filling_the_log() {
+    let disk = SimDisk::new();
+    assert_eq!(stuck(&disk).wal.stats().damage, None);
+    let before = segments(&disk);
+    disk.flip_bit(&before[0], 500, 0).unwrap();
+    let stats = open(&disk).wal.stats();
+    assert!(stats.damage.is_some() && stats.held_bytes < small().segment_bytes, "{stats:?}");
+    assert!(segments(&disk).starts_with(&before));
+    let remains = LogRemains::read(&disk, Path::new(DIR)).unwrap();
+    assert_eq!(remains.entries(1, 2), (entries(2, 3, 800), true));
+}
