@@ -457,7 +457,6 @@ impl Backups {
             epoch: Some(self.router.agreed().state().epoch),
         };
         vault.write(&manifest).await?;
-        let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
         let (removed, warning) = match (order.keep.or(scheduled_keep), foreign) {
             (Some(0), _) => (0, None),
             (_, Some(id)) => {
@@ -480,7 +479,7 @@ impl Backups {
                 tracing::warn!(warning, "it is unknown how many backups to keep");
                 (0, Some(warning))
             }
-            (Some(keep), None) => match vault.prune(keep as usize, &manifest.id, &losses).await {
+            (Some(keep), None) => match self.prune(&vault, keep as usize, &manifest).await {
                 (removed, Ok(())) => (removed, None),
                 (removed, Err(why)) => {
                     tracing::warn!(error = why, "cannot delete old backups");
@@ -500,6 +499,24 @@ impl Backups {
             removed,
             warning,
         ))
+    }
+
+    /// Like [`Vault::prune`], unless that might delete the last intact backup.
+    async fn prune(
+        &self,
+        vault: &Vault<'_>,
+        keep: usize,
+        last: &Manifest,
+    ) -> (usize, Result<(), String>) {
+        let losses: Vec<u32> = self.router.agreed().losses().keys().copied().collect();
+        if let Err(why) = vault.check_survivor(keep, &last.id, &losses).await {
+            return (0, Err(why));
+        }
+        // The check may have taken long enough for another node to take over.
+        match record::confirm(&self.router, &self.node, last.made_ms, None).await {
+            Ok(()) => vault.prune(keep, &last.id, &losses).await,
+            Err(why) => (0, Err(why)),
+        }
     }
 
     /// A message for operators in `/health`, if something is wrong.

@@ -7,7 +7,7 @@
 //!
 //! With a key, both are encrypted ([`super::seal`]).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -201,6 +201,47 @@ impl<'a> Vault<'a> {
         self.place.delete(&self.object(digest)).await
     }
 
+    /// Checks that [`Self::prune`] would not delete the last intact backup. Pieces that all the old
+    /// backups need are not read: if one of these is damaged, none of those backups is intact.
+    pub(super) async fn check_survivor(
+        &self,
+        newest: usize,
+        last: &str,
+        losses: &[u32],
+    ) -> Result<(), String> {
+        let (old, _) = self.surplus(newest, last, losses).await?;
+        if old.is_empty() {
+            return Ok(());
+        }
+        let all = ending_with(self.backups().await?, last)?;
+        // The oldest backup that stays differs least from those that go.
+        let oldest = all.get(all.len().saturating_sub(newest)).map_or(last, String::as_str);
+        if oldest != last && self.check_unshared(oldest, &old).await.is_ok() {
+            return Ok(());
+        }
+        self.check_unshared(last, &old).await.map_err(|why| {
+            format!("they may be the last intact ones, so run `tallymesh backup verify`: {why}")
+        })
+    }
+
+    /// Reads the pieces of a backup, except those that it shares with all the `others`.
+    async fn check_unshared(&self, id: &str, others: &[String]) -> Result<(), String> {
+        let own: BTreeSet<Piece> = self.read(id).await?.pieces().cloned().collect();
+        let mut shared = own.clone();
+        for other in others {
+            // It may be intact, but have another key.
+            let Ok(theirs) = self.read(other).await else {
+                shared.clear();
+                break;
+            };
+            shared = theirs.pieces().filter(|piece| shared.contains(*piece)).cloned().collect();
+        }
+        for piece in own.difference(&shared) {
+            self.get(piece).await?;
+        }
+        Ok(())
+    }
+
     /// Deletes all but the newest backups, with the pieces that only they need. Returns the number
     /// of deleted backups, even if not all went well. `last` is the one that was just made. The
     /// last backup before each of the `losses` stays too. These are given by their ids, which are
@@ -391,6 +432,32 @@ mod tests {
         let (removed, outcome) = vault.prune_with(1, "22", &[], delete).await;
         assert!(outcome.unwrap_err().contains("all pieces stay while 10"));
         assert_eq!((removed, vault.pieces().await.unwrap().len()), (1, pieces.len()));
+    }
+
+    #[cfg(feature = "lake")]
+    #[tokio::test]
+    async fn damage_stops_pruning_only_if_an_old_backup_may_be_the_last_intact_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Place::open(&dir.path().display().to_string()).unwrap();
+        let vault = Vault::new(&place, "c");
+        let piece = |byte: u8| Piece(digest(&[byte]), 1);
+        for (id, bytes) in [("1", "a"), ("2", "ab"), ("3", "abc"), ("4", "abd")] {
+            let pieces: Vec<Piece> = bytes.bytes().map(piece).collect();
+            let manifest = serde_json::json!({
+                "id": id, "made_ms": 0, "cluster_id": "c", "cluster": "", "node": "",
+                "new_bytes": 0, "metadata": pieces, "shards": [],
+            });
+            vault.write(&serde_json::from_value(manifest).unwrap()).await.unwrap();
+        }
+        for (damaged, may_prune) in
+            [("a", true), ("b", false), ("c", true), ("d", true), ("cd", false)]
+        {
+            for byte in b'a'..=b'd' {
+                let stored = if damaged.contains(char::from(byte)) { 0 } else { byte };
+                vault.put(&piece(byte), Bytes::from(vec![stored])).await.unwrap();
+            }
+            assert_eq!(vault.check_survivor(2, "4", &[]).await.is_ok(), may_prune, "{damaged}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::tenant::Tenant;
 use tempfile::TempDir;
 
+use super::manifest::Piece;
 use super::place::Place;
 use super::record::{self, Made, Record};
 use super::rounds::Rounds;
@@ -212,4 +213,27 @@ async fn a_request_that_finds_its_place_full_says_how_to_make_room() {
     assert!(why.ends_with("a lower --keep"), "{why}");
     backups.router.supervisor().stop_actor(ACTOR).await;
     backups.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_backup_does_not_displace_an_intact_one() {
+    let ((backups, _dir), dir) = (start().await, tempfile::tempdir().expect("a directory"));
+    let (router, url) = (&backups.router, dir.path().display().to_string());
+    let place = Place::open(&url).expect("opens");
+    let vault = Vault::new(&place, router.cluster_id());
+    let order = Order { url, keep: Some(0), dry_run: false, allow_missing: false };
+    let progress = Progress::default();
+    backups.claim(1_000).await.expect("recorded");
+    let (made, ..) = Box::pin(backups.carry_out(&order, 1_000, &progress)).await.expect("is made");
+    let mut newer = vault.read(&made.id).await.expect("reads");
+    newer.id = "newer".to_owned();
+    newer.metadata = vec![Piece(tallymesh_lake::digest(b"new"), 3)];
+    vault.write(&newer).await.expect("writes");
+
+    vault.put(&newer.metadata[0], "rot".into()).await.expect("writes");
+    let (_, outcome) = backups.prune(&vault, 1, &newer).await;
+    assert!(outcome.expect_err("it refuses").contains("is damaged"));
+    vault.put(&newer.metadata[0], "new".into()).await.expect("writes");
+    assert_eq!(backups.prune(&vault, 1, &newer).await, (1, Ok(())));
+    router.shutdown().await;
 }
