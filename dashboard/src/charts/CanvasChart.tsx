@@ -5,7 +5,7 @@ import { moment, number, percent, short, tick } from "../lib/format";
 import { useTheme } from "../shell/theme";
 import { closedValues, lonePoints, stepOf } from "./axis";
 import { marksAt } from "./incidents";
-import type { ChartProps } from "./model";
+import { barSlot, type ChartProps } from "./model";
 import { notesAt } from "./notes";
 
 const role = (name: string) =>
@@ -175,9 +175,9 @@ function optionsOf(
     ],
     series: [
       {},
-      ...series.map((s): uPlot.Series => {
+      ...series.map((s, index): uPlot.Series => {
         const color = resolve(s.color);
-        const bars = s.kind === "bar" && uPlot.paths.bars?.({ size: [0.8, 36] });
+        const bars = s.kind === "bar" && uPlot.paths.bars?.(barsOf(latest, index));
         return {
           label: s.label,
           scale: s.axis === "right" ? "right" : "y",
@@ -215,6 +215,19 @@ function optionsOf(
           plot.over.addEventListener("click", () => pickNearest(plot, latest.current));
         },
       ],
+    },
+  };
+}
+
+function barsOf(latest: { current: ChartProps }, index: number): uPlot.Series.BarsPathBuilderOpts {
+  const { left, width } = barSlot(latest.current.series, index);
+  const stepMs = () => stepOf(latest.current.times, latest.current.stepMs);
+  return {
+    size: [width, 36, 0.5],
+    // Unit 1 is that of the axis: seconds.
+    disp: {
+      x0: { unit: 1, values: () => latest.current.times.map((t) => (t + left * stepMs()) / 1_000) },
+      size: { unit: 1, values: () => [(width * stepMs()) / 1_000] },
     },
   };
 }

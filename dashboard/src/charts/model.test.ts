@@ -1,5 +1,5 @@
 import { expect, it } from "vitest";
-import { needsCanvas, type Series } from "./model";
+import { barSlot, needsCanvas, type Series } from "./model";
 
 it.each<[number, Series["kind"][], boolean]>([
   [168, ["bar", "bar", "line"], false],
@@ -10,4 +10,10 @@ it.each<[number, Series["kind"][], boolean]>([
   const times = Array.from({ length }, (_, i) => i);
   const series = kinds.map((kind) => ({ key: "", label: "", color: "", values: times, kind }));
   expect(needsCanvas({ times, series })).toBe(isCanvas);
+});
+
+it("puts the bars of a step side by side, and leaves no room for lines", () => {
+  const series = [{ kind: "bar" }, { kind: "line" }, { kind: "bar" }] as const;
+  expect(barSlot(series, 0)).toEqual({ left: expect.closeTo(0.1), width: 0.4 });
+  expect(barSlot(series, 2)).toEqual({ left: expect.closeTo(0.5), width: 0.4 });
 });

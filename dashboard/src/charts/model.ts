@@ -59,15 +59,22 @@ export interface ChartProps {
 
 /** Above this many points in all, drawing goes to the canvas. */
 const SVG_POINTS_MAX = 2_000;
-/**
- * The same for the steps of a bar chart, since each bar takes about 1 ms as SVG. The canvas draws a
- * step's bars over each other, so it only takes over once they are too thin to tell apart.
- */
+/** The same for the steps of a bar chart, since each bar takes about 1 ms as SVG. */
 const SVG_BAR_STEPS_MAX = 200;
 
 export function needsCanvas({ times, series }: Pick<ChartProps, "times" | "series">): boolean {
   if (times.length > SVG_BAR_STEPS_MAX && series.some(({ kind }) => kind === "bar")) return true;
   return times.length * series.length > SVG_POINTS_MAX;
+}
+
+/** The part of a step that its bars fill on the canvas. */
+const BARS_WIDTH = 0.8;
+
+/** Where the bar of a series stands beside the others, in steps from the start of its step. */
+export function barSlot(series: readonly Pick<Series, "kind">[], index: number) {
+  const bars = (some: typeof series) => some.filter(({ kind }) => kind === "bar").length;
+  const width = BARS_WIDTH / bars(series);
+  return { left: (1 - BARS_WIDTH) / 2 + bars(series.slice(0, index)) * width, width };
 }
 
 export const SERIES_COLORS = Array.from({ length: 8 }, (_, i) => `var(--series-${i + 1})`);
