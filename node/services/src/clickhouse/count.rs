@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_clickhouse::compare::{MetricName, Stretch, Sums};
 use tallymesh_clickhouse::contents::Content;
@@ -21,7 +22,8 @@ use super::read::{Expired, look, undecodable};
 /// Keys and metric names of a shard. Metrics are only ever added.
 pub struct Names {
     pub shard: ShardId,
-    pub keys: Arc<RowKeys>,
+    /// [`count`] replaces them if ids have been reused.
+    pub keys: Mutex<Arc<RowKeys>>,
     pub metrics: Vec<MetricName>,
     pub expired: Expired,
     /// ClickHouse may have the last copy of these windows.
@@ -32,7 +34,7 @@ impl Names {
     pub fn of(shard: ShardId, state: &ShardState) -> Self {
         Self {
             shard,
-            keys: state.row_keys().into(),
+            keys: Mutex::new(Arc::new(state.row_keys())),
             metrics: state.metric_names(),
             expired: Expired::of(state),
             lost: state.lost_windows().clone(),
@@ -62,12 +64,14 @@ pub const CONTENT: Wants =
 pub async fn count<T: Send + 'static>(
     router: &ShardRouter,
     shard: ShardId,
-    known: Option<&Arc<RowKeys>>,
+    known: Option<&Mutex<Arc<RowKeys>>>,
     stretch: Stretch,
     wants: Wants,
     gather: impl FnOnce(&mut dyn Iterator<Item = Counted>) -> T + Send + 'static,
 ) -> Result<(u64, T), String> {
-    let (Stretch { grain, from_ms, to_ms }, changes) = (stretch, known.map(|known| known.changes));
+    let Stretch { grain, from_ms, to_ms } = stretch;
+    let older: Option<Arc<RowKeys>> = known.map(|known| known.lock().clone());
+    let changes = older.as_ref().map(|keys| keys.changes);
     let pin = move |state: &ShardState| {
         // If the keys have changed since `known` was read, the numbers of forgotten keys may have
         // been reassigned.
@@ -76,7 +80,10 @@ pub async fn count<T: Send + 'static>(
     };
     let silent = || format!("shard {shard} does not answer");
     let (mut pinned, newer) = look(router, shard, pin).await.ok_or_else(silent)?;
-    let keys = newer.map(Arc::new).or_else(|| known.cloned()).ok_or_else(silent)?;
+    let keys = newer.map(Arc::new).or(older).ok_or_else(silent)?;
+    if let Some(known) = known {
+        *known.lock() = keys.clone();
+    }
     router.open_history(&mut pinned, HISTORY_TIMEOUT).await.map_err(|problem| problem.detail)?;
     let index = pinned.applied_index();
     let read = tokio::task::spawn_blocking(move || {
@@ -161,4 +168,33 @@ pub fn times(state: &ShardState, grain: Grain) -> BTreeSet<i64> {
     // All windows of a file are in the same month.
     let files = state.history_files().iter().filter(|kept| kept.file.grain == grain);
     state.days(grain).into_iter().chain(files.map(|kept| kept.file.from_ms)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_protocol::time::DAY_MS;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::config::units::ByteSize;
+    use crate::node::machine::{Machine, node_options};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn outdated_keys_are_copied_once_and_not_for_each_day() {
+        let (dir, mut config) = (tempfile::tempdir().unwrap(), Config::default());
+        config.node.data_dir = dir.path().display().to_string();
+        (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
+        let options = node_options(&config, &Machine::this_one());
+        let router = Box::pin(ShardRouter::start(options)).await.expect("starts");
+        router.capture_shard(ShardId(0), HISTORY_TIMEOUT).await.expect("has a leader");
+        let known = Mutex::new(Arc::new(RowKeys { changes: u64::MAX, keys: Vec::new() }));
+        for (from_ms, is_kept) in [(0, false), (DAY_MS, true)] {
+            let before = known.lock().clone();
+            let day = Stretch { grain: Grain::Day, from_ms, to_ms: from_ms + DAY_MS };
+            count(&router, ShardId(0), Some(&known), day, CONTENT, |_| ()).await.unwrap();
+            let after = known.lock().clone();
+            assert_eq!(Arc::ptr_eq(&before, &after), is_kept);
+        }
+        router.shutdown().await;
+    }
 }
