@@ -2,6 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use openraft::{RaftMetrics, ServerState};
+
+use super::Peer;
+
 /// Membership and progress of a group, as one replica sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
@@ -16,12 +20,36 @@ pub struct Group {
     /// The old and the new voters, in the middle of a membership change.
     pub joint: Option<[BTreeSet<u64>; 2]>,
     /// Whether the current membership is committed, as far as this replica has applied the log.
+    /// A leader also needs an entry of its own term: until then, a change that only its predecessor
+    /// knows of could still win an election, and a different change would split the group.
     pub is_membership_committed: bool,
     /// The index of the last entry that each member is known to have. Only available on the leader.
     pub matched: BTreeMap<u64, u64>,
 }
 
 impl Group {
+    pub(super) fn of(metrics: &RaftMetrics<u64, Peer>) -> Self {
+        let (stored, applied) = (&metrics.membership_config, metrics.last_applied);
+        let (membership, term) = (stored.membership(), metrics.current_term);
+        let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
+        let matched = metrics.replication.iter().flatten();
+        Self {
+            leader: metrics.current_leader,
+            leads,
+            term,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            voters: membership.voter_ids().collect(),
+            learners: membership.learner_ids().collect(),
+            joint: match membership.get_joint_config().as_slice() {
+                [old, new] => Some([old.clone(), new.clone()]),
+                _ => None,
+            },
+            is_membership_committed: stored.log_id().is_some_and(|id| Some(id) <= applied)
+                && (!leads || applied.is_some_and(|id| id.leader_id.term == term)),
+            matched: matched.map(|(member, id)| (*member, id.map_or(0, |id| id.index))).collect(),
+        }
+    }
+
     /// Whether these members can elect a leader and commit entries without the others.
     pub fn has_majority(&self, members: &BTreeSet<u64>) -> bool {
         match &self.joint {
@@ -42,4 +70,23 @@ impl Group {
 /// Whether a majority of these voters is available.
 pub fn has_quorum(voters: &BTreeSet<u64>, here: &BTreeSet<u64>) -> bool {
     2 * voters.intersection(here).count() > voters.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Membership;
+    use crate::raft::log::codec::log_id;
+
+    #[test]
+    fn a_new_leader_changes_no_members_before_it_has_committed_an_entry() {
+        let mut metrics = RaftMetrics::new_initial(1);
+        metrics.membership_config = Membership::new(Some(log_id(1, 5)), Default::default()).into();
+        (metrics.current_term, metrics.last_applied) = (2, Some(log_id(1, 5)));
+        assert!(Group::of(&metrics).is_membership_committed);
+        metrics.state = ServerState::Leader;
+        assert!(!Group::of(&metrics).is_membership_committed);
+        metrics.last_applied = Some(log_id(2, 6));
+        assert!(Group::of(&metrics).is_membership_committed);
+    }
 }

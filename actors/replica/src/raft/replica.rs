@@ -229,27 +229,7 @@ impl RaftReplica {
 
     /// Like [`Self::group`], for the metadata group.
     pub fn group_of(raft: &Raft<ShardRaft>) -> Group {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let membership = metrics.membership_config.membership();
-        let matched = metrics.replication.iter().flatten();
-        Group {
-            leader: metrics.current_leader,
-            leads: metrics.state == ServerState::Leader && metrics.running_state.is_ok(),
-            term: metrics.current_term,
-            last_log_index: metrics.last_log_index.unwrap_or(0),
-            voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
-            is_membership_committed: metrics
-                .membership_config
-                .log_id()
-                .is_some_and(|id| Some(id) <= metrics.last_applied),
-            joint: match membership.get_joint_config().as_slice() {
-                [old, new] => Some([old.clone(), new.clone()]),
-                _ => None,
-            },
-            matched: matched.map(|(member, id)| (*member, id.map_or(0, |id| id.index))).collect(),
-        }
+        Group::of(&raft.metrics().borrow())
     }
 
     /// The part of [`Self::group`] that is needed for every request.
