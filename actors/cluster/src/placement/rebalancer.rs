@@ -26,10 +26,9 @@ use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
 use tallymesh_supervision::Context;
 
 use self::moves::Moves;
-use self::steps::{GroupStep, next_step, with_store_access};
+use self::steps::{GroupStep, next_step, successors, with_store_access, would_work};
 use super::plan::NodeAvailability;
 use crate::bootstrap::{Membership, NodeDescriptor};
-use crate::meta::group::voters::can_change_to;
 use crate::meta::group::{META, MetaGroup};
 use crate::meta::settings::Copies;
 use crate::meta::tenants::TenantRecord;
@@ -147,17 +146,13 @@ pub async fn run(cluster: Cluster, mut context: Context) {
             .filter(|member| cluster.inner.leaders.accepts_leadership(*member, now))
             .collect();
         uptimes.update(&stays, now);
-        let ready = stays
-            .iter()
-            .copied()
-            .filter(|m| state.is_active(*m) && uptimes.is_up_for(*m, TRANSFER_AFTER, now))
-            .collect();
+        let up: BTreeSet<u64> =
+            stays.iter().copied().filter(|m| uptimes.is_up_for(*m, TRANSFER_AFTER, now)).collect();
         let mut steps: Vec<BoxFuture<'_, ()>> = Vec::new();
         for (shard, replica) in cluster.replicas() {
             if let Some(placement) = state.placement.get(usize::from(shard.0)) {
-                steps.push(
-                    step(&cluster, &state, shard, replica, placement, &ready, &backoff).boxed(),
-                );
+                steps
+                    .push(step(&cluster, &state, shard, replica, placement, &up, &backoff).boxed());
             }
         }
         futures::stream::iter(steps).buffer_unordered(STEPS_AT_ONCE).collect::<()>().await;
@@ -169,7 +164,9 @@ pub async fn run(cluster: Cluster, mut context: Context) {
             meta.save();
             if meta.leads() {
                 if let Some(target) = cluster.metadata_target().filter(|target| {
-                    should_transfer_metadata_leadership(&cluster, &state) && ready.contains(target)
+                    should_transfer_metadata_leadership(&cluster, &state)
+                        && state.is_active(*target)
+                        && up.contains(target)
                 }) {
                     cluster.transfer_metadata(target).await;
                 }
@@ -215,7 +212,7 @@ async fn step(
     shard: ShardId,
     replica: Arc<RaftReplica>,
     placement: &Placement,
-    ready: &BTreeSet<u64>,
+    up: &BTreeSet<u64>,
     backoff: &Mutex<TransferBackoff>,
 ) {
     let group = replica.group();
@@ -229,6 +226,7 @@ async fn step(
         return;
     }
     let (me, health) = (cluster.inner.me, cluster.store_health());
+    let ready = &successors(state, placement, me, up);
     let placement = with_store_access(placement, me, !state.is_active(me), ready, &health);
     let change = match next_step(&group, &placement, me, ready) {
         GroupStep::Done | GroupStep::Wait => None,
@@ -251,9 +249,11 @@ async fn step(
         }
     };
     let Some((change, retain)) = change else { return };
+    let mut writable = cluster.connected();
+    writable.retain(|member| !cluster.inner.leaders.has_stalled_disk(*member, cluster.now()));
     if let ChangeMembers::ReplaceAllVoters(voters) = &change
         && group.joint.is_none()
-        && !can_change_to(voters, &group.voters, &cluster.connected())
+        && !would_work(&group, voters, &writable)
     {
         return;
     }

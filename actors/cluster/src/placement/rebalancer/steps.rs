@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tallymesh_replica::raft::Group;
 
 use crate::detector::transfer::TARGET_LAG_MAX;
-use crate::meta::Placement;
+use crate::meta::group::voters::can_change_to;
+use crate::meta::{MetaState, Placement};
 use crate::services::store_access::StoreHealth;
 
 /// A learner at most this many entries behind its leader may become a voter.
@@ -53,6 +54,32 @@ pub fn with_store_access(
     placement
 }
 
+/// Which of the members that are `up` may take over from `me`. Draining ones may only if a move
+/// cannot end otherwise.
+pub fn successors(
+    state: &MetaState,
+    placement: &Placement,
+    me: u64,
+    up: &BTreeSet<u64>,
+) -> BTreeSet<u64> {
+    let active: BTreeSet<u64> = up.iter().copied().filter(|it| state.is_active(*it)).collect();
+    let has_choice = placement.replicas.iter().any(|it| *it == me || active.contains(it));
+    if has_choice { active } else { up.clone() }
+}
+
+/// Whether the group would still commit with these voters. A connection is not enough for that,
+/// because a replica may have stopped.
+pub fn would_work(group: &Group, voters: &BTreeSet<u64>, up: &BTreeSet<u64>) -> bool {
+    let keeps_up = |it: &u64| Some(*it) == group.leader || is_near(group, it, LEARNER_LAG_MAX);
+    can_change_to(voters, &group.voters, &up.iter().copied().filter(keeps_up).collect())
+}
+
+/// Whether a member is at most `lag` entries behind.
+fn is_near(group: &Group, member: &u64, lag: u64) -> bool {
+    // A replica that has never answered is at 0, which is near the end of a short log.
+    group.matched.get(member).is_some_and(|&index| index > 0 && index + lag >= group.last_log_index)
+}
+
 /// The next step that brings the group, led by `me`, closer to its placement. `ready` are members
 /// that may become leader.
 pub fn next_step(
@@ -69,18 +96,11 @@ pub fn next_step(
         return GroupStep::FinishJointConfig(voters);
     }
     let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
-    let near = |member: &u64, lag: u64| {
-        // A replica that has never answered is at 0, which is near the end of a short log.
-        group
-            .matched
-            .get(member)
-            .is_some_and(|&matched| matched > 0 && matched + lag >= group.last_log_index)
-    };
     let may_lead = |member: &u64| {
         *member != me
             && group.voters.contains(member)
             && ready.contains(member)
-            && near(member, TARGET_LAG_MAX)
+            && is_near(group, member, TARGET_LAG_MAX)
     };
     // A leader that is not in the placement transfers its leadership first, while the group is
     // small: the target needs this node's vote and a majority.
@@ -89,7 +109,7 @@ pub fn next_step(
     {
         return GroupStep::Transfer(target);
     }
-    let caught_up = |member: &u64| near(member, LEARNER_LAG_MAX);
+    let caught_up = |member: &u64| is_near(group, member, LEARNER_LAG_MAX);
     let missing: Vec<u64> =
         wanted.iter().copied().filter(|member| !group.voters.contains(member)).collect();
     if let Some(new) = missing.iter().find(|member| !group.learners.contains(member)) {
@@ -349,6 +369,15 @@ mod tests {
             has_quorum(&set(&[1, 2, 3]), &set(&[1, 2]))
                 && !has_quorum(&set(&[1, 2]), &set(&[1, 3]))
         );
+    }
+
+    #[test]
+    fn voters_change_only_if_newcomers_and_a_majority_keep_up() {
+        let group = group(&[1, 2, 3], &[4], &[(2, 7), (3, 1_000), (4, 1_000)]);
+        let works = |voters: &[u64]| would_work(&group, &set(voters), &set(&[1, 2, 3]));
+        assert!(works(&[1, 3]));
+        assert!(!works(&[1, 2]), "its replica has stopped");
+        assert!(!works(&[1, 3, 4]), "it died after it had caught up");
     }
 
     #[test]

@@ -10,7 +10,7 @@ fn metadata_group(cluster: &Cluster) -> Group {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_become_one_and_none_is_removed_while_its_vote_is_needed() {
-    let mut nodes = cluster_with(vec![Arc::new(RealDisk); 3], Some(1)).await;
+    let mut nodes = cluster_with((0..3).map(|_| Arc::new(RealDisk)).collect(), Some(1)).await;
     until("all are ready", || nodes.iter().all(|(router, _, _)| router.is_ready())).await;
     let holder = nodes[0].1.state().placement[0].replicas[0];
     nodes.sort_by_key(|node| node.1.me() != holder);

@@ -6,13 +6,12 @@ use rand::{Rng, SeedableRng};
 use tallymesh_replica::raft::Group;
 
 use super::*;
-use crate::meta::group::voters::can_change_to;
 use crate::meta::settings::{Copies, SettingsChange};
 use crate::meta::{MemberState, MetaCommand, Placement};
 use crate::placement::plan::tests::{bootstrapped, descriptor};
-use crate::placement::rebalancer::steps::{GroupStep, next_step};
+use crate::placement::rebalancer::steps::{GroupStep, next_step, successors, would_work};
 
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 1_000;
 const SHARDS: usize = 6;
 const ROUNDS_MAX: usize = 500;
 
@@ -39,7 +38,6 @@ impl Fleet {
     /// Lets each leader take one step, and plans. Returns whether anything changed.
     fn round(&mut self) -> bool {
         let (alive, mut has_changed) = (&self.nodes.alive, false);
-        let ready = alive.iter().copied().filter(|node| self.state.is_active(*node)).collect();
         for (group, placement) in self.groups.iter_mut().zip(&self.state.placement) {
             assert!(group.has_majority(alive), "{group:?}");
             let candidates = group.leader.iter().chain(&group.voters);
@@ -49,11 +47,12 @@ impl Fleet {
             for member in group.voters.union(&group.learners).filter(|it| alive.contains(it)) {
                 group.matched.insert(*member, group.last_log_index);
             }
+            let ready = successors(&self.state, placement, leader, alive);
             match next_step(group, placement, leader, &ready) {
                 GroupStep::AddLearner(member) => group.learners.extend([member]),
                 GroupStep::RemoveLearner(member) => group.learners.retain(|it| *it != member),
                 GroupStep::Transfer(target) => group.leader = Some(target),
-                GroupStep::ChangeVoters(voters) if can_change_to(&voters, &group.voters, alive) => {
+                GroupStep::ChangeVoters(voters) if would_work(group, &voters, alive) => {
                     group.learners.retain(|it| !voters.contains(it));
                     group.voters = voters;
                 }
