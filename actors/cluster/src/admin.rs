@@ -70,7 +70,7 @@ pub struct ClusterReplica {
     pub checksum: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterShard {
     pub shard: u16,
     pub leader: Option<u64>,
@@ -87,6 +87,14 @@ pub struct ClusterShard {
     pub may_lose: usize,
     /// Members whose copies differ from the others.
     pub unequal: BTreeSet<u64>,
+}
+
+impl ClusterShard {
+    /// Whether a member has a replica, or is to get one.
+    fn is_on(&self, member: u64) -> bool {
+        self.replicas.iter().any(|replica| replica.member == member)
+            || self.desired_replicas.contains(&member)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -398,18 +406,13 @@ impl Cluster {
         dry_run: bool,
     ) -> Result<Vec<Step>, AdminError> {
         let (state, view, name) = (self.state(), self.cluster_view().await, self.name_of(member));
-        let holds = |shard: &&ClusterShard| {
-            shard.replicas.iter().any(|replica| replica.member == member)
-                || shard.desired_replicas.contains(&member)
-        };
-        let held: Vec<&ClusterShard> = view.shards.iter().filter(holds).collect();
+        let held = view.shards.iter().filter(|shard| shard.is_on(member)).count();
         if self.connected().contains(&member) {
-            if !held.is_empty() {
+            if held > 0 {
                 let why = format!(
-                    "node {name} is up and has copies of {} shards: move them away first \
+                    "node {name} is up and has copies of {held} shards: move them away first \
                      (tallymesh cluster drain {name}); if no other node can take them, stop it \
-                     and remove it then",
-                    held.len()
+                     and remove it then"
                 );
                 return Err(AdminError(why));
             }
@@ -428,27 +431,50 @@ impl Cluster {
                 )));
             }
         }
-        let without_quorum: Vec<String> = held
-            .iter()
-            .filter(|shard| !fault_tolerance::has_quorum(shard.leader, &shard.replicas))
-            .map(|shard| shard.shard.to_string())
-            .collect();
-        if !without_quorum.is_empty() {
-            let why = format!(
-                "{} shards have no majority without node {name}, because most of their copies are \
-                 on nodes that are down (shards {}). Bring it back; if it is lost for good, \
-                 `tallymesh cluster recover` continues with what is left",
-                without_quorum.len(),
-                without_quorum.join(", ")
-            );
-            return Err(AdminError(why));
-        }
+        self.check_dispensable(&view, member)?;
         let command = MetaCommand::SetMemberState { member, state: MemberState::Removed };
         let steps = self.plan_after(command.clone())?;
         if !dry_run {
             self.change(by, command).await?;
         }
         Ok(steps)
+    }
+
+    /// Checks that no shard waits for a member that is about to be removed or replaced.
+    pub(crate) fn check_dispensable(
+        &self,
+        view: &ClusterView,
+        member: u64,
+    ) -> Result<(), AdminError> {
+        let waiting = view.shards.iter().filter(|shard| fault_tolerance::may_need(shard, member));
+        let waiting: Vec<String> = waiting.map(|shard| shard.shard.to_string()).collect();
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        Err(AdminError(format!(
+            "{} shards have no majority at the moment, and may need the data of node {} (shards \
+             {}). If that lasts, bring back the nodes that are down, with their data directories; \
+             if those are lost for good, `tallymesh cluster recover` continues with what is left",
+            waiting.len(),
+            self.name_of(member),
+            waiting.join(", ")
+        )))
+    }
+
+    /// Checks that a node may be drained.
+    ///
+    /// # Errors
+    /// No other node would be on duty.
+    pub fn check_drain(&self, member: u64) -> Result<(), AdminError> {
+        let (state, alive) = (self.state(), self.availability().alive);
+        if alive.iter().any(|other| *other != member && state.is_active(*other)) {
+            return Ok(());
+        }
+        Err(AdminError(format!(
+            "no node besides {} is up and active, and drained nodes make no backups and send no \
+             alerts: first start another node, or undo the drain of one",
+            self.name_of(member)
+        )))
     }
 
     /// Starts or stops draining a node.
@@ -461,6 +487,9 @@ impl Cluster {
         member: u64,
         draining: bool,
     ) -> Result<(), AdminError> {
+        if draining {
+            self.check_drain(member)?;
+        }
         let state = if draining { MemberState::Draining } else { MemberState::Active };
         self.change(by, MetaCommand::SetMemberState { member, state }).await
     }

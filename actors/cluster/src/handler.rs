@@ -59,6 +59,19 @@ impl JoinGate for MetadataGate {
                 .filter(|(number, _)| is_dead(number))
                 .map(|(_, member)| member.node)
                 .collect();
+            // Taking over a name removes its holder for good, whose disk may merely be unmounted.
+            // A node that is refused asks again, so an election only delays it.
+            let replaced = state
+                .present()
+                .find(|(_, member)| member.name == joining.name && member.node != joining.node)
+                .map(|(number, _)| number)
+                .filter(is_dead);
+            if let Some(old) = replaced {
+                let view = cluster.cluster_view().await;
+                cluster.check_dispensable(&view, old).map_err(|why| {
+                    format!("it has a new data directory and would replace a member, but {why}")
+                })?;
+            }
             cluster.propose(MetaCommand::Admit { joining, dead }, ADMIT_TIMEOUT).await
         }
         .boxed()

@@ -1,6 +1,6 @@
 //! Computes how many nodes a cluster can afford to lose. Pure.
 
-use super::ClusterReplica;
+use super::{ClusterReplica, ClusterShard};
 
 /// A voter this many log entries behind the leader may lack acknowledged data.
 const LAG_MAX: u64 = 1_000;
@@ -18,6 +18,12 @@ pub fn has_quorum(leader: Option<u64>, replicas: &[ClusterReplica]) -> bool {
         .filter(|replica| replica.status.as_ref().is_some_and(|status| status.stopped.is_none()))
         .count();
     leader.is_some() && 2 * there > voters.count()
+}
+
+/// Whether a shard has no majority, and may have data on this member. If its replicas are unknown,
+/// the placement does not tell: the shard may have been moving away from the member.
+pub fn may_need(shard: &ClusterShard, member: u64) -> bool {
+    (shard.is_on(member) || shard.replicas.is_empty()) && !has_quorum(shard.leader, &shard.replicas)
 }
 
 /// Returns how many arbitrary nodes may fail while a shard stays writable and keeps all
@@ -47,6 +53,14 @@ mod tests {
             ..ShardStatus::default()
         });
         ClusterReplica { member, votes: true, status, checksum: None }
+    }
+
+    #[test]
+    fn a_shard_whose_replicas_are_unknown_may_need_any_member() {
+        let mut shard = ClusterShard { desired_replicas: vec![2], ..ClusterShard::default() };
+        assert!(may_need(&shard, 1));
+        shard.replicas = vec![replica(2, None)];
+        assert!(may_need(&shard, 2) && !may_need(&shard, 1));
     }
 
     #[test]

@@ -23,6 +23,8 @@ async fn three_nodes_become_one_and_none_is_removed_while_its_vote_is_needed() {
     assert!(refusal.0.contains("metadata still depends on"), "{refusal:?}");
 
     last.remove(&by, dead.1.me(), false).await.expect("is removed");
+    let refusal = last.set_draining(&by, last.me(), true).await.expect_err("it is the last");
+    assert!(refusal.0.contains("make no backups"), "{refusal:?}");
     until("one votes alone", || metadata_group(last).voters.len() == 1).await;
     drained.0.shutdown().await;
     last.remove(&by, drained.1.me(), false).await.expect("is removed");
@@ -47,4 +49,27 @@ async fn a_former_voter_gets_no_entries_until_the_change_is_committed() {
         .await;
     }
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_does_not_replace_the_one_with_the_only_copy() {
+    let mut nodes = cluster_with((0..3).map(|_| Arc::new(RealDisk)).collect(), Some(1)).await;
+    until("all are ready", || nodes.iter().all(|(router, _, _)| router.is_ready())).await;
+    let holder = nodes[0].1.state().placement[0].replicas[0];
+    nodes.sort_by_key(|node| node.1.me() != holder);
+    nodes[0].0.shutdown().await;
+
+    let (other, dir) = (&nodes[1].1, tempfile::tempdir().expect("a directory"));
+    let address = other.state().members[&other.me()].address.clone();
+    let empty = member(other.name_of(holder), free_address(), vec![address]);
+    let options = options(Arc::new(RealDisk), Arc::new(SystemClock::new()), dir.path(), 1);
+    let (waiting, why) = watch::channel(String::new());
+    tokio::select! {
+        started = ShardRouter::start_cluster(options, empty, &waiting) => {
+            panic!("it did not wait: {:?}", started.err());
+        }
+        () = until("it is refused", || why.borrow().contains("cluster recover")) => {}
+    }
+    assert!(other.state().is_active(holder));
+    futures::future::join_all(nodes[1..].iter().map(|(router, _, _)| router.shutdown())).await;
 }

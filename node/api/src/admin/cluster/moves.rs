@@ -153,6 +153,7 @@ pub async fn drain(
     let cluster = cluster_of(&app)?;
     let member = cluster.member_named(&request.node).map_err(|why| refused(&app, why))?;
     if !request.undo {
+        cluster.check_drain(member).map_err(|why| refused(&app, why))?;
         let checked = app.tables.history().check_outlasts(&app.router, member).await;
         checked.map_err(|why| refused(&app, AdminError(why)))?;
     }

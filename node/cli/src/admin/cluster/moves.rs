@@ -1,6 +1,6 @@
 //! `tallymesh cluster drain | move | rebalance`: moves shards between nodes and shows the progress.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -8,10 +8,11 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tallymesh_protocol::hash::named_shards;
 use tokio::time::Instant;
 
 use super::status::read;
-use super::view::Cluster;
+use super::view::{Cluster, Shard, State};
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, Table, print_json};
 
@@ -115,7 +116,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     let client = Client::new(&args.how.server)?;
-    let before = cluster(&client).await?;
     let body = json!({ "node": args.node, "dry_run": args.dry_run, "undo": args.undo });
     let answer = ask(&client, "/v1/cluster/drain", &body).await?;
     show_steps(&answer, args.how.output.format)?;
@@ -123,40 +123,63 @@ pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let plan: Plan = serde_json::from_value(answer).unwrap_or_default();
-    let stay = staying(&before, &plan, &args.node);
-    // A node without shards also stops being a voter if there are enough other voters. Otherwise
-    // the next node failure could cost the majority. The last node of a cluster votes alone.
-    let others =
-        before.nodes.iter().filter(|node| node.name != args.node && !node.draining).count();
-    let gives_up_vote =
-        stay == 0 && (others >= VOTERS_MIN || others == 1 && before.replication == 1);
-    let left = |cluster: &Cluster| {
-        let node = cluster.nodes.iter().find(|node| node.name == args.node);
-        node.map_or(0, |node| {
-            cluster.leads(node)
-                + cluster.held(node).saturating_sub(stay)
-                + u64::from(gives_up_vote && node.votes)
-        })
-    };
-    let all = left(&before);
-    wait(&client, &args.how, all, &format!("Draining {}", args.node), |cluster| {
-        all.saturating_sub(left(cluster))
+    // This view is newer than the plan, so it has the moves that began too early to be listed.
+    let first = cluster(&client).await?;
+    let stay = staying(&first, &plan, &args.node);
+    let all = left_to_drain(&first, &stay, &args.node).max(1);
+    let last = wait(&client, &args.how, all, &format!("Draining {}", args.node), |cluster| {
+        all.saturating_sub(left_to_drain(cluster, &stay, &args.node))
     })
     .await?;
-    if stay == 0 {
-        eprintln!(
-            "{0} has no shards any more. You can stop it for good, and then remove it: tallymesh \
-             cluster remove {0}",
-            args.node
-        );
-    } else {
-        eprintln!(
-            "{} leads no shards any more, and can be stopped for a while. It keeps {stay} \
-             replicas, because no other node can take them. If you start one, they move there.",
-            args.node
-        );
-    }
+    eprintln!("{}", advice(&last, stay.len(), &args.node));
     Ok(())
+}
+
+/// Counts what a drain still waits for: shards, and the node's vote on the metadata.
+fn left_to_drain(cluster: &Cluster, stay: &BTreeSet<u16>, name: &str) -> u64 {
+    let is_left = |shard: &&Shard| {
+        let holders = shard.replicas.iter().map(|replica| &replica.node);
+        let holds = holders.chain(&shard.desired_replicas).any(|node| node == name);
+        // If the replicas are unknown, this node may have the only one.
+        shard.replicas.is_empty()
+            || shard.leader.as_deref() == Some(name)
+            || (holds && !stay.contains(&shard.shard))
+    };
+    // A node without shards also stops being a voter if there are enough other voters. Otherwise
+    // the next node failure could cost the majority. The last node of a cluster votes alone.
+    let others = cluster.nodes.iter().filter(|node| node.name != name && !node.draining);
+    let alive = others.clone().filter(|node| node.state() != State::Silent).count();
+    let leaves_one = alive == 1 && others.count() == 1 && cluster.replication == 1;
+    let gives_up_vote = stay.is_empty() && (alive >= VOTERS_MIN || leaves_one);
+    let votes = cluster.nodes.iter().any(|node| node.name == name && node.votes);
+    cluster.shards.iter().filter(is_left).count() as u64 + u64::from(gives_up_vote && votes)
+}
+
+/// Says whether a drained node, which keeps `kept` replicas, may be stopped.
+fn advice(cluster: &Cluster, kept: usize, name: &str) -> String {
+    let state = if kept == 0 {
+        format!("{name} has no shards any more.")
+    } else {
+        format!(
+            "{name} leads no shards any more. It keeps {kept} replicas, because no other node can \
+             take them. If you start one, they move there."
+        )
+    };
+    let needing = cluster.shards_that_need(name);
+    if !needing.is_empty() {
+        format!("{state} Do not stop it yet: {} would have no majority.", named_shards(&needing))
+    } else if cluster.metadata_needs(name) {
+        format!(
+            "{state} Do not stop it yet: the cluster's metadata would have no majority. If other \
+             nodes are down, start or remove them, and run this again."
+        )
+    } else if kept == 0 {
+        format!(
+            "{state} You can stop it for good, and then remove it: tallymesh cluster remove {name}"
+        )
+    } else {
+        format!("{state} It can be stopped for a while.")
+    }
 }
 
 pub async fn move_shard(args: MoveArgs) -> Result<(), CliError> {
@@ -253,27 +276,24 @@ fn as_table(plan: &Plan) -> Table {
     table
 }
 
-/// Replicas that a node keeps after all steps, because no other node can take them.
-fn staying(cluster: &Cluster, plan: &Plan, name: &str) -> u64 {
-    let held =
-        cluster.nodes.iter().find(|node| node.name == name).map_or(0, |node| cluster.held(node));
-    // The last step for a shard lists the nodes that it ends up on.
-    let last: BTreeMap<u16, bool> = plan
-        .steps
-        .iter()
-        .map(|step| (step.shard, step.to.iter().any(|node| node == name)))
-        .collect();
-    held.saturating_sub(last.values().filter(|stays| !**stays).count() as u64)
+/// Shards that a node keeps after all steps, because no other node can take them.
+fn staying(cluster: &Cluster, plan: &Plan, name: &str) -> BTreeSet<u16> {
+    let stays = |shard: &&Shard| {
+        // The last step for a shard lists the nodes that it ends up on.
+        let last = plan.steps.iter().rfind(|step| step.shard == shard.shard);
+        last.map_or(&shard.desired_replicas, |step| &step.to).iter().any(|node| node == name)
+    };
+    cluster.shards.iter().filter(stays).map(|shard| shard.shard).collect()
 }
 
-/// Polls the cluster until `done` reaches `all`. Temporary errors are retried.
+/// Polls the cluster until `done` reaches `all`, and returns that view. Retries temporary errors.
 async fn wait(
     client: &Client,
     how: &How,
     all: u64,
     what: &str,
     done: impl Fn(&Cluster) -> u64,
-) -> Result<(), CliError> {
+) -> Result<Cluster, CliError> {
     let bar = ProgressBar::new(all);
     bar.set_draw_target(if std::io::stderr().is_terminal() {
         ProgressDrawTarget::stderr_with_hz(10)
@@ -295,7 +315,7 @@ async fn wait(
                 bar.set_position(position);
                 if position >= all {
                     bar.finish_and_clear();
-                    return Ok(());
+                    return Ok(cluster);
                 }
                 last = Some(position);
             }
@@ -315,6 +335,7 @@ async fn wait(
 
 #[cfg(test)]
 mod tests {
+    use super::super::view::Node;
     use super::super::view::tests::fleet;
     use super::*;
 
@@ -335,7 +356,10 @@ mod tests {
 
     #[test]
     fn replicas_that_nobody_else_can_take_stay() {
-        let cluster = fleet(None, None);
+        let mut cluster = fleet(None, None);
+        for shard in &mut cluster.shards {
+            shard.desired_replicas = ["n1", "n2", "n3"].map(str::to_owned).to_vec();
+        }
         let plan = |steps: Value| {
             serde_json::from_value::<Plan>(json!({ "steps": steps, "dry_run": true }))
                 .expect("read")
@@ -343,7 +367,7 @@ mod tests {
         let leads_only = plan(json!([{
             "shard": 0, "from": ["n1", "n2", "n3"], "to": ["n2", "n1", "n3"], "reason": "drain"
         }]));
-        assert_eq!(staying(&cluster, &leads_only, "n1"), 4);
+        assert_eq!(staying(&cluster, &leads_only, "n1"), BTreeSet::from([0, 1, 2, 3]));
         assert_eq!(
             as_table(&leads_only).to_csv().lines().nth(1),
             Some("0,n1 n2 n3,n2 n1 n3,drain")
@@ -353,6 +377,47 @@ mod tests {
             { "shard": 0, "from": ["n2", "n1", "n3"], "to": ["n2", "n4", "n3"] },
             { "shard": 1, "from": ["n2", "n1", "n3"], "to": ["n2", "n4", "n3"] },
         ]);
-        assert_eq!(staying(&cluster, &plan(two), "n1"), 2);
+        assert_eq!(staying(&cluster, &plan(two), "n1"), BTreeSet::from([2, 3]));
+        // A shard that is moving away already has no step.
+        cluster.shards[3].desired_replicas[0] = "n4".to_owned();
+        assert_eq!(staying(&cluster, &leads_only, "n1"), BTreeSet::from([0, 1, 2]));
+    }
+
+    /// Adds n4, which has no shards, and votes together with n1 and n2.
+    fn with_drained_voter(mut cluster: Cluster) -> Cluster {
+        cluster.nodes.push(Node { name: "n4".to_owned(), draining: true, ..Node::default() });
+        cluster.nodes.iter_mut().for_each(|node| node.votes = node.name != "n3");
+        cluster
+    }
+
+    #[test]
+    fn a_drain_waits_for_shards_that_may_be_on_the_node() {
+        let (mut cluster, stay) = (fleet(None, None), BTreeSet::new());
+        assert_eq!(left_to_drain(&cluster, &[0, 1, 2, 3].into(), "n1"), 2, "it leads two");
+        assert_eq!(left_to_drain(&cluster, &stay, "n4"), 0);
+        cluster.shards[0].replicas.clear();
+        cluster.shards[1].desired_replicas = vec!["n4".to_owned()];
+        assert_eq!(left_to_drain(&cluster, &stay, "n4"), 2);
+    }
+
+    #[test]
+    fn a_drain_waits_for_the_vote_only_if_live_nodes_can_take_it() {
+        for (silent, left) in [(None, 1), (Some("n3"), 0)] {
+            let cluster = with_drained_voter(fleet(silent, None));
+            assert_eq!(left_to_drain(&cluster, &BTreeSet::new(), "n4"), left);
+        }
+    }
+
+    #[test]
+    fn no_stop_is_recommended_that_would_cost_a_majority() {
+        for (silent, kept, name, expected) in [
+            (None, 4, "n3", "can be stopped for a while"),
+            (None, 0, "n4", "stop it for good"),
+            (Some("n2"), 4, "n3", "shards 0-3 would have no majority"),
+            (Some("n2"), 0, "n4", "metadata would have no majority"),
+        ] {
+            let said = advice(&with_drained_voter(fleet(silent, None)), kept, name);
+            assert!(said.contains(expected), "{said}");
+        }
     }
 }

@@ -243,6 +243,22 @@ impl Cluster {
         shard.voters().filter(|replica| !self.is_missing(replica)).count()
     }
 
+    /// The shards in which this node votes, and which have no majority without it.
+    pub fn shards_that_need(&self, name: &str) -> Vec<u16> {
+        let needs = |shard: &&Shard| {
+            let others = shard.voters().filter(|it| it.node != name && !self.is_missing(it));
+            shard.voters().any(|it| it.node == name) && 2 * others.count() <= shard.voters().count()
+        };
+        self.shards.iter().filter(needs).map(|shard| shard.shard).collect()
+    }
+
+    /// Whether this node votes on the metadata, which has no majority without it.
+    pub fn metadata_needs(&self, name: &str) -> bool {
+        let voters: Vec<&Node> = self.nodes.iter().filter(|node| node.votes).collect();
+        let others = voters.iter().filter(|it| it.name != name && it.state() != State::Silent);
+        voters.iter().any(|it| it.name == name) && 2 * others.count() <= voters.len()
+    }
+
     pub fn health(&self, shard: &Shard) -> Health {
         if shard.stopped.is_some() {
             return Health::Stopped;
