@@ -52,7 +52,16 @@ async fn interrupted(voters: fn(u64, [u64; 2]) -> BTreeSet<u64>) -> Vec<Node> {
 async fn assert_goes_on(nodes: &[Node]) {
     let leads = |node: &Node| matches!(group_on(node), Group { leads: true, joint: None, .. });
     until("a leader has ended the change", || nodes.iter().any(leads)).await;
-    let outcomes = nodes[0].0.append(vec![(SHARD, batch(0..15))], PATIENCE).await;
+    // A recovery skips versions of the definitions.
+    let versions = nodes.iter().map(|node| node.1.state().definitions_version());
+    let version = versions.max().expect("two");
+    let is_current = |node: &Node| {
+        let known = node.0.local().glance(SHARD, |state| state.settings().definitions_version);
+        leads(node) && known == Some(version)
+    };
+    until("the leader has them", || nodes.iter().any(is_current)).await;
+    let batches = vec![(SHARD, batch_of_version(version, 0..15))];
+    let outcomes = nodes[0].0.append(batches, PATIENCE).await;
     assert_eq!(outcomes[0].as_ref().map(|of| (of.counted, of.duplicates)), Ok((5, 10)));
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }
