@@ -3,7 +3,7 @@ import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import { moment, number, percent, short, tick } from "../lib/format";
 import { useTheme } from "../shell/theme";
-import { closedValues, lonePoints, stepOf } from "./axis";
+import { closedValues, lonePoints, stepOf, ticksOf } from "./axis";
 import { marksAt } from "./incidents";
 import { barSlot, type ChartProps } from "./model";
 import { notesAt } from "./notes";
@@ -16,6 +16,8 @@ const resolve = (color: string) => (color.startsWith("var(") ? role(color.slice(
 
 /** Room needed for the tooltip, in pixels; with less, it moves to the other side of the pointer. */
 const HOVER_WIDTH = 190;
+/** Room for a label of the time axis, in pixels. */
+const TICK_WIDTH = 80;
 
 interface Hover {
   at: number;
@@ -157,6 +159,9 @@ function optionsOf(
         ...axis,
         grid: { show: false },
         size: 26,
+        // uPlot's own ticks follow the browser's time zone, and repeat dates.
+        splits: ({ width }) =>
+          ticksOf(latest.current.times, tz, Math.min(8, width / TICK_WIDTH)).map((t) => t / 1_000),
         values: (_, at) => at.map((s) => tick(s * 1_000, tz, spanMs())),
       },
       { ...axis, grid, size: 52, values: (_, at) => at.map(left) },
