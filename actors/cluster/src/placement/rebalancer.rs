@@ -26,8 +26,8 @@ use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
 use tallymesh_supervision::Context;
 
 use self::moves::Moves;
-use self::steps::{GroupStep, next_step, successors, with_store_access, would_work};
-use super::plan::NodeAvailability;
+use self::steps::{GroupStep, held_back_by, next_step, successors, with_store_access};
+use super::plan::{NodeAvailability, Reason};
 use crate::bootstrap::{Membership, NodeDescriptor};
 use crate::meta::group::{META, MetaGroup};
 use crate::meta::settings::Copies;
@@ -132,10 +132,27 @@ impl PendingSettings {
     }
 }
 
+/// A shard whose change of voters is held back, and the members that it waits for.
+type Wait = (ShardId, BTreeSet<u64>);
+
+/// The waits of the last round, so that each is logged only once. Pure.
+#[derive(Default)]
+struct Waits(BTreeSet<Wait>);
+
+impl Waits {
+    /// Records the waits of a round, and returns those that have just begun.
+    fn update(&mut self, waits: BTreeSet<Wait>) -> BTreeSet<Wait> {
+        let begun = &waits - &self.0;
+        self.0 = waits;
+        begun
+    }
+}
+
 pub async fn run(cluster: Cluster, mut context: Context) {
     let mut uptimes = Uptimes::default();
     let mut absent = BTreeMap::new();
     let mut pending_settings = PendingSettings::default();
+    let mut waits = Waits::default();
     let backoff = Mutex::new(TransferBackoff::default());
     while context.pause(CHECK_INTERVAL).await {
         let state = cluster.state();
@@ -148,14 +165,21 @@ pub async fn run(cluster: Cluster, mut context: Context) {
         uptimes.update(&stays, now);
         let up: BTreeSet<u64> =
             stays.iter().copied().filter(|m| uptimes.is_up_for(*m, TRANSFER_AFTER, now)).collect();
-        let mut steps: Vec<BoxFuture<'_, ()>> = Vec::new();
+        let mut steps: Vec<BoxFuture<'_, Option<Wait>>> = Vec::new();
         for (shard, replica) in cluster.replicas() {
             if let Some(placement) = state.placement.get(usize::from(shard.0)) {
                 steps
                     .push(step(&cluster, &state, shard, replica, placement, &up, &backoff).boxed());
             }
         }
-        futures::stream::iter(steps).buffer_unordered(STEPS_AT_ONCE).collect::<()>().await;
+        let held: Vec<Option<Wait>> =
+            futures::stream::iter(steps).buffer_unordered(STEPS_AT_ONCE).collect().await;
+        for (shard, members) in waits.update(held.into_iter().flatten().collect()) {
+            let nodes = node_names(members);
+            tracing::info!(
+                %shard, nodes, "a shard move waits for replicas that are down, stalled or behind"
+            );
+        }
         pending_settings.propose(&cluster, &state).await;
         if let Some(meta) = cluster.meta() {
             if let Some(why) = meta.ended_by_itself() {
@@ -206,6 +230,7 @@ async fn restart_metadata(cluster: &Cluster, meta: &MetaGroup, why: &str) {
     }
 }
 
+/// Takes the next step for a shard. Returns what it waits for, if its voters cannot change yet.
 async fn step(
     cluster: &Cluster,
     state: &MetaState,
@@ -214,16 +239,16 @@ async fn step(
     placement: &Placement,
     up: &BTreeSet<u64>,
     backoff: &Mutex<TransferBackoff>,
-) {
+) -> Option<Wait> {
     let group = replica.group();
     if !group.leads || cluster.is_leaving() {
-        return;
+        return None;
     }
     if cluster.clock_offset().is_far_off() {
         if let Some(target) = cluster.target(shard) {
             try_transfer(cluster, shard, &replica, target, backoff).await;
         }
-        return;
+        return None;
     }
     let (me, health) = (cluster.inner.me, cluster.store_health());
     let ready = &successors(state, placement, me, up);
@@ -248,14 +273,13 @@ async fn step(
             None
         }
     };
-    let Some((change, retain)) = change else { return };
-    let mut writable = cluster.connected();
-    writable.retain(|member| !cluster.inner.leaders.has_stalled_disk(*member, cluster.now()));
+    let (change, retain) = change?;
+    let is_stalled = |member: u64| cluster.inner.leaders.has_stalled_disk(member, cluster.now());
     if let ChangeMembers::ReplaceAllVoters(voters) = &change
         && group.joint.is_none()
-        && !would_work(&group, voters, &writable)
+        && let Some(members) = held_back_by(&group, voters, cluster.connected(), is_stalled)
     {
-        return;
+        return Some((shard, members));
     }
     tracing::info!(
         %shard, change = describe(&change), "changing the members of a shard's Raft group"
@@ -271,6 +295,7 @@ async fn step(
             %shard, "changing the members of a shard's Raft group timed out; retrying"
         ),
     }
+    None
 }
 
 /// Transfers the leadership of a shard, unless that failed a moment ago.
@@ -333,12 +358,17 @@ async fn lead_cluster(cluster: &Cluster, meta: &MetaGroup, absent: &mut BTreeMap
 async fn place_shards(cluster: &Cluster, meta: &MetaGroup, availability: NodeAvailability) {
     let mut moves = Moves::new(&meta.state(), availability, |shard| cluster.led_group(shard));
     while let Some(step) = moves.next(&meta.state()) {
+        let action = if step.reason == Reason::Cancel {
+            "cancelling a shard move"
+        } else {
+            "moving a shard"
+        };
         tracing::info!(
             shard = step.shard,
             from = node_names(step.from.iter().copied()),
             to = node_names(step.to.iter().copied()),
             why = step.reason.as_str(),
-            "moving a shard"
+            "{action}"
         );
         match meta.propose(step.command(), REQUEST_TIMEOUT).await {
             Ok(Ok(())) => {}
@@ -409,6 +439,15 @@ mod tests {
             "another leader may have dropped them"
         );
         assert!(!pending_settings.is_pending(ShardId(5), &at(7, 119)), "another shard");
+    }
+
+    #[test]
+    fn a_wait_is_reported_once_each_time_it_begins() {
+        let mut waits = Waits::default();
+        let wait_for = |member: u64| (ShardId(4), BTreeSet::from([member]));
+        let begun = [Some(2), Some(2), None, Some(2), Some(3)]
+            .map(|member| waits.update(member.into_iter().map(wait_for).collect()).len());
+        assert_eq!(begun, [1, 0, 0, 1, 1]);
     }
 
     #[test]

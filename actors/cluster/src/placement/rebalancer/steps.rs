@@ -70,8 +70,24 @@ pub fn successors(
 /// Whether the group would still commit with these voters. A connection is not enough for that,
 /// because a replica may have stopped.
 pub fn would_work(group: &Group, voters: &BTreeSet<u64>, up: &BTreeSet<u64>) -> bool {
-    let keeps_up = |it: &u64| Some(*it) == group.leader || is_near(group, it, LEARNER_LAG_MAX);
-    can_change_to(voters, &group.voters, &up.iter().copied().filter(keeps_up).collect())
+    let working = up.iter().copied().filter(|member| keeps_up(group, member)).collect();
+    can_change_to(voters, &group.voters, &working)
+}
+
+/// Those of the `voters` that do not work, if a change to these voters has to wait for them.
+pub fn held_back_by(
+    group: &Group,
+    voters: &BTreeSet<u64>,
+    mut up: BTreeSet<u64>,
+    has_stalled_disk: impl Fn(u64) -> bool,
+) -> Option<BTreeSet<u64>> {
+    up.retain(|member| !has_stalled_disk(*member));
+    let is_awaited = |member: &u64| !up.contains(member) || !keeps_up(group, member);
+    (!would_work(group, voters, &up)).then(|| voters.iter().copied().filter(is_awaited).collect())
+}
+
+fn keeps_up(group: &Group, member: &u64) -> bool {
+    Some(*member) == group.leader || is_near(group, member, LEARNER_LAG_MAX)
 }
 
 /// Whether a member is at most `lag` entries behind.
@@ -378,6 +394,17 @@ mod tests {
         assert!(works(&[1, 3]));
         assert!(!works(&[1, 2]), "its replica has stopped");
         assert!(!works(&[1, 3, 4]), "it died after it had caught up");
+    }
+
+    #[test]
+    fn a_change_waits_for_needed_members_that_are_stalled_behind_or_down() {
+        let group = group(&[1, 2, 3], &[4], &[(2, 7), (3, 1_000), (4, 1_000)]);
+        let awaited = |voters: &[u64], stalled: &[u64]| {
+            held_back_by(&group, &set(voters), set(&[1, 2, 3]), |it| stalled.contains(&it))
+        };
+        assert_eq!(awaited(&[1, 3], &[2]), None);
+        assert_eq!(awaited(&[1, 3], &[3]), Some(set(&[3])));
+        assert_eq!(awaited(&[1, 2, 4], &[]), Some(set(&[2, 4])));
     }
 
     #[test]
