@@ -229,8 +229,8 @@ fn add_missing(state: &MetaState, availability: &NodeAvailability) -> Option<Ste
         })
 }
 
-/// Removes one surplus replica of a shard, preferably from an unavailable node, otherwise from the
-/// node with the most replicas. The preferred leader's replica is removed last.
+/// Removes one surplus replica of a shard, preferably from a node that is down, then from one that
+/// is leaving. Otherwise the node with the most replicas loses it, but not the preferred leader.
 fn remove_extra(state: &MetaState, availability: &NodeAvailability) -> Option<Step> {
     let replica_counts = replica_counts(state, |placement| &placement.replicas);
     let (shard, placement) = movable_shards(state, availability)
@@ -238,6 +238,7 @@ fn remove_extra(state: &MetaState, availability: &NodeAvailability) -> Option<St
     let rank = |at: &usize| {
         (
             !availability.alive.contains(&placement.replicas[*at]),
+            why_leaving(state, availability, &placement.replicas[*at]).is_some(),
             *at > 0,
             replica_counts.get(&placement.replicas[*at]).copied(),
             *at,
@@ -538,6 +539,19 @@ pub(super) mod tests {
         let too_many = state.apply(MetaCommand::Set(SettingsChange::copies(Copies::Fixed(6))));
         assert!(too_many.is_err_and(|why| why.contains("6 nodes") && why.contains("are 5 nodes")));
         assert_eq!(state.copies(), 3);
+    }
+
+    #[test]
+    fn surplus_replicas_leave_nodes_that_are_down_and_then_those_that_are_leaving() {
+        let mut state = bootstrapped(3, 3);
+        state.placement[0].replicas = vec![1, 2, 3];
+        state.apply(MetaCommand::Set(SettingsChange::copies(Copies::Fixed(2)))).expect("set");
+        let lost = NodeAvailability { lost: [2].into(), ..availability([1]) };
+        assert_eq!(remove_extra(&state, &lost).expect("a step").to, [1, 3]);
+        let drain = MetaCommand::SetMemberState { member: 2, state: MemberState::Draining };
+        state.apply(drain).expect("drains");
+        assert_eq!(remove_extra(&state, &availability(1..=3)).expect("a step").to, [1, 3]);
+        assert_eq!(remove_extra(&state, &availability(2..=3)).expect("a step").to, [2, 3]);
     }
 
     #[test]

@@ -141,3 +141,17 @@ fn a_shard_without_a_majority_is_not_moved_and_holds_up_no_other_move() {
     assert_eq!(moves.moving, BTreeSet::from([1]));
     assert_eq!(moves.leaderless, BTreeSet::from([2, 3]));
 }
+
+#[test]
+fn repairs_do_not_queue_behind_a_drain() {
+    let Fleet { mut state, mut nodes, .. } = Fleet::new(5, 3);
+    let placed = [vec![1, 2, 4], vec![1, 2], vec![1, 2, 5]];
+    state.placement =
+        placed.into_iter().map(|replicas| Placement { replicas, generation: 1 }).collect();
+    let drain = MetaCommand::SetMemberState { member: 4, state: MemberState::Draining };
+    state.apply(drain).expect("drains");
+    nodes.alive.remove(&5);
+    nodes.lost.insert(5);
+    let reasons: Vec<Reason> = plan::all(state, &nodes, 3).iter().map(|step| step.reason).collect();
+    assert_eq!(reasons, [Reason::Lost, Reason::Missing, Reason::Drain]);
+}
