@@ -464,15 +464,15 @@ impl Cluster {
     /// Checks that a node may be drained.
     ///
     /// # Errors
-    /// No other node would be on duty.
+    /// No other node is up and active.
     pub fn check_drain(&self, member: u64) -> Result<(), AdminError> {
         let (state, alive) = (self.state(), self.availability().alive);
         if alive.iter().any(|other| *other != member && state.is_active(*other)) {
             return Ok(());
         }
         Err(AdminError(format!(
-            "no node besides {} is up and active, and drained nodes make no backups and send no \
-             alerts: first start another node, or undo the drain of one",
+            "no node besides {} is up and active, so none could take over its work: first \
+             start another node, or undo the drain of one",
             self.name_of(member)
         )))
     }

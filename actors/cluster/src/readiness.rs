@@ -228,8 +228,19 @@ impl Cluster {
         let rank = |member: &u64| {
             (!last.contains(member), key_hash(format!("{member}/{work}").as_bytes()))
         };
-        let fit = self.alive().into_iter().filter(|member| state.is_active(*member));
-        fit.max_by_key(rank) == Some(self.me())
+        let alive = self.alive();
+        let first = |wanted: MemberState| {
+            let members = state.present().filter(|(_, member)| member.state == wanted);
+            members.map(|(number, _)| number).filter(|it| alive.contains(it)).max_by_key(rank)
+        };
+        if let Some(member) = first(MemberState::Active) {
+            return member == self.me();
+        }
+        // Simultaneous drains can leave no active node. But a drained node also sees none if it is
+        // cut off or was removed, and then it must stay idle.
+        first(MemberState::Draining) == Some(self.me())
+            && self.removed().is_none()
+            && self.group_of(META).has_majority(&self.connected())
     }
 
     /// Whether this node has recently reached the shard's leader, and that leader has reached a

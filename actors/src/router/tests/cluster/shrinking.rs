@@ -1,5 +1,6 @@
 //! The metadata group keeps its majority while nodes are drained and removed.
 
+use tallymesh_cluster::meta::MemberState;
 use tallymesh_replica::raft::Group;
 
 use super::*;
@@ -24,11 +25,32 @@ async fn three_nodes_become_one_and_none_is_removed_while_its_vote_is_needed() {
 
     last.remove(&by, dead.1.me(), false).await.expect("is removed");
     let refusal = last.set_draining(&by, last.me(), true).await.expect_err("it is the last");
-    assert!(refusal.0.contains("make no backups"), "{refusal:?}");
+    assert!(refusal.0.contains("none could take over its work"), "{refusal:?}");
     until("one votes alone", || metadata_group(last).voters.len() == 1).await;
     drained.0.shutdown().await;
     last.remove(&by, drained.1.me(), false).await.expect("is removed");
     assert!(nodes[0].0.append(vec![(SHARD, batch(0..10))], TIMEOUT).await[0].is_ok());
+    nodes[0].0.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drained_nodes_are_on_duty_if_none_is_active_and_they_have_a_majority() {
+    let nodes = cluster_of(3).await;
+    until("all are ready", || nodes.iter().all(|(router, _, _)| router.is_ready())).await;
+    let has_duties = || (0..100).any(|work| nodes[0].1.is_on_duty(&work.to_string()));
+    // Simultaneous drains have all passed the check before any is proposed.
+    let drain = |at: usize| {
+        let (member, state) = (nodes[at].1.me(), MemberState::Draining);
+        nodes[0].1.propose(MetaCommand::SetMemberState { member, state }, PATIENCE)
+    };
+    drain(0).await.expect("decided");
+    until("the active nodes have all duties", || !has_duties()).await;
+    drain(1).await.expect("decided");
+    drain(2).await.expect("decided");
+    until("it has duties again", has_duties).await;
+    nodes[1].0.shutdown().await;
+    nodes[2].0.shutdown().await;
+    until("it has none without a majority", || !has_duties()).await;
     nodes[0].0.shutdown().await;
 }
 
