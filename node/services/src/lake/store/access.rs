@@ -145,6 +145,9 @@ impl History {
         if verdict == Ok(Verdict::Usable) {
             // This keeps `/health` current. A store that cannot be read shows in the next check.
             let _ = self.peers.share_store(store, router, router.clock().wall_ms()).await;
+            if let Err(error) = self.peers.acknowledge(store, router).await {
+                tracing::debug!(error, "cannot record which nodes share the history store");
+            }
         }
     }
 }

@@ -108,6 +108,46 @@ impl StorePeers {
         Ok(has_met && awaited.is_empty())
     }
 
+    /// Records in a directory which processes this node has found there.
+    pub(super) async fn acknowledge(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+    ) -> Result<(), String> {
+        let Some(cluster) = router.cluster().filter(|_| !store.is_bucket()) else { return Ok(()) };
+        let runs: Vec<String> = self.found.lock().values().flatten().cloned().collect();
+        let (name, text) = (found_name(cluster.me()), runs.join("\n"));
+        if store.read(&name).await?.unwrap_or_default() == text.as_bytes() {
+            return Ok(());
+        }
+        store.write(&name, text.into()).await
+    }
+
+    /// Whether a member and this process have found each other in this directory. A copy of the
+    /// member's directory has its signature too, but the member never sees what is written there.
+    pub(super) async fn is_shared_with(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+        member: u64,
+    ) -> Result<bool, String> {
+        let Some(cluster) = router.cluster() else { return Ok(false) };
+        let own = cluster.peers().me().boot.to_string();
+        let runs = store.read(&found_name(member)).await?.unwrap_or_default();
+        let is_found = String::from_utf8_lossy(&runs).lines().any(|run| run == own);
+        Ok(is_found && !self.missing(store, cluster).await?.contains(&member))
+    }
+
+    /// Whether all other members have signed this store, the connected ones since their start.
+    pub(super) async fn have_signed(
+        &self,
+        store: &Store,
+        router: &ShardRouter,
+    ) -> Result<bool, String> {
+        let Some(cluster) = router.cluster() else { return Ok(true) };
+        Ok(self.missing(store, cluster).await?.is_empty())
+    }
+
     /// The other members that have never signed this store, or are connected and have not signed it
     /// since their start.
     async fn missing(&self, store: &Store, cluster: &Cluster) -> Result<BTreeSet<u64>, String> {
@@ -145,16 +185,6 @@ impl StorePeers {
     }
 }
 
-/// Whether each of the other members has signed this store at some time.
-pub(super) async fn have_signed(store: &Store, router: &ShardRouter) -> Result<bool, String> {
-    for member in router.cluster().map(other_members).unwrap_or_default() {
-        if store.signed_by(member).await?.is_none() {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
 fn other_members(cluster: &Cluster) -> BTreeSet<u64> {
     let state = cluster.state();
     state.present().map(|(member, _)| member).filter(|member| *member != cluster.me()).collect()
@@ -172,6 +202,11 @@ fn connected_runs(cluster: &Cluster) -> BTreeMap<u64, String> {
 /// The object that names the process which has signed as a member.
 fn run_name(member: u64) -> String {
     format!("_runs/{member:016x}")
+}
+
+/// The object that lists the processes which a member has found, one on each line.
+fn found_name(member: u64) -> String {
+    format!("{}-found", run_name(member))
 }
 
 /// Records that this process has signed the store, unless the store says so already. It may have

@@ -5,6 +5,7 @@
 //! The store is recognised by the files themselves, so a copy at another address passes. One of
 //! them is enough, so that a lost object holds up nothing. An audit checks them all.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::{join, join_all};
@@ -12,10 +13,11 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
+use tokio::time::Instant;
 
 use super::client::Store;
-use super::{fence, peers};
-use crate::lake::History;
+use super::fence;
+use crate::lake::{History, SHARD_TIMEOUT};
 
 /// Maximum number of files that are looked for.
 const SAMPLE_FILES_MAX: usize = 16;
@@ -136,26 +138,26 @@ impl History {
     /// It may be on that member's machine only.
     pub async fn check_outlasts(&self, router: &ShardRouter, member: u64) -> Result<(), String> {
         let is_me = router.cluster().is_some_and(|cluster| cluster.me() == member);
-        let has_files = !sample(router).is_empty();
         let outlasts = match &self.store {
-            None => is_me || !has_files,
+            None => is_me || sample(router).is_empty(),
             Some(store) if store.is_bucket() => true,
             // The directory may have files of shards that have moved to other nodes.
             Some(store) if is_me => {
-                peers::have_signed(store, router).await?
+                self.peers.have_signed(store, router).await?
                     || store.list_where(&|_, _, _| true, 1).await?.is_empty()
             }
             Some(store) => {
-                store.signed_by(member).await?.is_some()
-                    || (has_files && self.presence.search(store, router).await?.is_none())
+                self.peers.is_shared_with(store, router, member).await?
+                    || has_all_files(store, router).await?
             }
         };
         let why = if is_me {
             "not all nodes see the history files, and this one may have the only copy: first copy \
              them to a place that all nodes share, and set `lake.url` to it"
         } else {
-            "that node may have the only copy of history files, as it does not share `lake.url` \
-             with the one that was asked: send this request to the node itself"
+            "that node may have the only copy of history files, as it is not known to share \
+             `lake.url` with the one that was asked: if that has a copy of the directory, bring it \
+             up to date; otherwise send this request to the node itself"
         };
         if outlasts { Ok(()) } else { Err(why.to_owned()) }
     }
@@ -170,6 +172,27 @@ impl History {
         let Some(store) = &self.store else { return Ok(false) };
         Ok(store.is_bucket() || (self.sees_store(router).await? && store.has(name).await?))
     }
+}
+
+/// Whether the store is known to have every file that was moved to a store, with the right size.
+/// That takes one listing, and a replica of each shard on this node that has caught up.
+async fn has_all_files(store: &Store, router: &ShardRouter) -> Result<bool, String> {
+    let until = Instant::now() + SHARD_TIMEOUT;
+    let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
+    for shard in 0..router.shards() {
+        let Ok(files) = router.look_here(ShardId(shard), until, stored_sizes).await else {
+            return Ok(false);
+        };
+        sizes.extend(files);
+    }
+    let is_wanted = |_: ShardId, name: &str, bytes: u64| sizes.get(name) == Some(&bytes);
+    let found = store.list_where(&is_wanted, sizes.len()).await?;
+    Ok(found.values().map(Vec::len).sum::<usize>() == sizes.len())
+}
+
+fn stored_sizes(state: &ShardState) -> Vec<(String, u64)> {
+    let stored = state.kept_files().filter(|kept| kept.is_stored());
+    stored.map(|kept| (kept.file.name.clone(), kept.file.bytes)).collect()
 }
 
 /// Names of some files that the replicas on this node have in the store, old ones and new ones.

@@ -172,13 +172,39 @@ async fn a_node_may_leave_only_once_the_others_see_its_directory() {
         let why = may_leave(asked).await.expect_err("nobody has signed the directory");
         assert!(why.contains("the only copy"), "{why}");
     }
-    for node in &nodes {
+    nodes[0].check_store().await;
+    may_leave(&nodes[1]).await.expect_err("a copy would have that signature too");
+    for node in nodes.iter().rev() {
         node.check_store().await;
     }
     for asked in &nodes {
         until("it may leave", async || may_leave(asked).await.is_ok()).await;
     }
+
+    // As if the other node had since been restarted with a copy of the directory.
+    let (router, staying) = (&nodes[0].router, nodes[1].router.cluster().expect("a member").me());
+    let run = store.path().join(router.cluster_id()).join(format!("_runs/{staying:016x}"));
+    std::fs::write(run, "an earlier process").expect("writes");
+    let history = nodes[0].reopen(store.path());
+    for member in [leaving, staying] {
+        history.check_outlasts(router, member).await.expect_err("they no longer share it");
+    }
     Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_may_leave_only_once_the_copy_of_its_directory_is_complete() {
+    let mounted = Mounted::start().await;
+    let Node { history, router, .. } = &mounted.node;
+    let (other, newest) = (7, mounted.folder().join(name(2)));
+    std::fs::remove_file(&newest).expect("removes");
+    let why = history.check_outlasts(router, other).await.expect_err("a file is missing");
+    assert!(why.contains("up to date"), "{why}");
+    std::fs::write(&newest, "half").expect("writes");
+    history.check_outlasts(router, other).await.expect_err("a file is cut short");
+    std::fs::write(&newest, name(2)).expect("writes");
+    assert_eq!(history.check_outlasts(router, other).await, Ok(()));
+    router.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
