@@ -73,6 +73,14 @@ pub(super) struct RecordHead {
     pub sequence: u32,
 }
 
+impl RecordHead {
+    /// Whether this was written to carry entries forward. All other records count at least the
+    /// segment's header as synced.
+    pub fn is_carried(&self) -> bool {
+        self.synced == 0
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub head: RecordHead,

@@ -133,8 +133,12 @@ impl Group {
         let (index, after) = (head.index, head.index.saturating_add(1));
         self.sequence = head.sequence;
         match head.kind {
+            // Carrying changes no entry, so the originals stay in case their copies are damaged.
+            Kind::Truncate if head.is_carried() => {}
             Kind::Append => {
-                self.end_at(index);
+                if !head.is_carried() {
+                    self.end_at(index);
+                }
                 self.entries.extend(entry.map(|entry| (index, entry)));
                 self.end = Some(after);
             }

@@ -105,6 +105,34 @@ fn damage_to_carried_entries_does_not_pass_for_a_torn_write() {
 }
 
 #[test]
+fn an_original_stands_in_for_a_damaged_copy_but_not_for_a_replacement() {
+    for is_copy in [true, false] {
+        let disk = SimDisk::new();
+        let mut log = open(&disk);
+        // This entry keeps the segments with the originals.
+        log.append_now(2, entries(1, 1, 10)).unwrap();
+        log.append_now(1, entries(1, 3, 800)).unwrap();
+        if is_copy {
+            carry(&mut log).unwrap();
+        } else {
+            log.now(|wal, done| wal.truncate(1, 1, done)).unwrap();
+            log.append_now(1, entries(1, 3, 800)).unwrap();
+        }
+        log.append_now(1, entries(4, 4, 800)).unwrap();
+        let second_entry = |path: PathBuf| {
+            let offset = disk.files()[&path].windows(800).rposition(|body| body == [2_u8; 800])?;
+            Some((path, offset as u64))
+        };
+        let (path, offset) = segments(&disk).into_iter().rev().find_map(second_entry).unwrap();
+        disk.flip_bit(&path, offset, 0).unwrap();
+        let remains = LogRemains::read(&disk, Path::new(DIR)).unwrap();
+        assert!(!remains.is_intact());
+        let last = if is_copy { 4 } else { 1 };
+        assert_eq!(remains.entries(1, 1), (entries(1, last, 800), is_copy));
+    }
+}
+
+#[test]
 fn saved_entries_are_only_carried_once_nobody_will_purge_them() {
     let disk = SimDisk::new();
     let mut log = stuck(&disk);
