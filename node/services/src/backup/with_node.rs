@@ -8,8 +8,12 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::documents::{DOCUMENT_BYTES_MAX, DocumentChange};
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::{DAY_MS, Grain};
+use tallymesh_storage::shard::ShardState;
 use tempfile::TempDir;
 
 use super::manifest::Piece;
@@ -235,5 +239,57 @@ async fn a_damaged_backup_does_not_displace_an_intact_one() {
     assert!(outcome.expect_err("it refuses").contains("is damaged"));
     vault.put(&newer.metadata[0], "new".into()).await.expect("writes");
     assert_eq!(backups.prune(&vault, 1, &newer).await, (1, Ok(())));
+    router.shutdown().await;
+}
+
+/// Gives the shard a history file, which all later backups share.
+async fn add_file(router: &ShardRouter) {
+    let (shard, content) = (ShardId(0), "windows");
+    let from_ms = Grain::Day.floor(router.clock().wall_ms()) - 30 * DAY_MS;
+    let file = HistoryFile {
+        tenant: "default".to_owned(),
+        grain: Grain::Day,
+        from_ms,
+        to_ms: from_ms + DAY_MS,
+        name: "default/rollups_1d/data/0-1.parquet".to_owned(),
+        bytes: content.len() as u64,
+        sha256: tallymesh_lake::digest(content.as_bytes()),
+        windows: 1,
+        events: 1,
+        merges: 0,
+        arrived_ms: None,
+    };
+    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let number = router.look(shard, deadline, ShardState::moves).await.expect("it is led here");
+    let entry = HistoryEntry { number, what: Move::Merge { names: Vec::new(), file } };
+    assert!(router.local().move_history(shard, &entry, &[content]).await.expect("decided"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_reuses_a_damaged_piece_warns_and_deletes_nothing() {
+    let ((backups, _dir), dir) = (start().await, tempfile::tempdir().expect("a directory"));
+    let (router, url) = (&backups.router, dir.path().display().to_string());
+    let place = Place::open(&url).expect("opens");
+    let vault = Vault::new(&place, router.cluster_id());
+    let make = async |began_ms: i64, keep: u32| {
+        let order =
+            Order { url: url.clone(), keep: Some(keep), dry_run: false, allow_missing: false };
+        let progress = Progress::default();
+        backups.claim(began_ms).await.expect("recorded");
+        let making = Box::pin(backups.carry_out(&order, began_ms, &progress));
+        let (made, ..) = making.await.expect("is made");
+        record::end(router, &backups.node, began_ms, Ok(&made)).await.expect("recorded");
+        made
+    };
+    let intact = vault.read(&make(1_000, 0).await.id).await.expect("reads");
+    add_file(router).await;
+    let newer = vault.read(&make(2_000, 0).await.id).await.expect("reads");
+    for piece in newer.pieces().filter(|piece| intact.pieces().all(|old| old != *piece)) {
+        vault.put(piece, "rot".into()).await.expect("writes");
+    }
+
+    let warning = make(3_000, 1).await.warning.expect("it warns");
+    assert!(warning.contains("is damaged"), "{warning}");
+    assert_eq!(vault.backups().await.expect("lists").len(), 3);
     router.shutdown().await;
 }
