@@ -77,6 +77,8 @@ pub struct ClusterShard {
     /// Where its replicas should be; the first is the preferred leader.
     pub desired_replicas: Vec<u64>,
     pub replicas: Vec<ClusterReplica>,
+    /// The old and the new voters, in the middle of a membership change.
+    pub joint: Option<[BTreeSet<u64>; 2]>,
     /// Members that are getting a replica, with the progress of the snapshot if this node is one of
     /// them.
     pub joining: Vec<(u64, Option<SnapshotProgress>)>,
@@ -133,16 +135,13 @@ impl Cluster {
         let shards: Vec<ClusterShard> = (0..state.placement.len() as u16)
             .map(|shard| self.shard_view(&state, shard, &known))
             .collect();
-        let voters = self.group_of(META).voters;
+        let metadata = self.group_of(META);
         let node = |(number, _)| ClusterNode {
-            votes: voters.contains(&number),
+            votes: metadata.voters.contains(&number),
             ..self.node_view(&state, number, &shards, known.get(&number))
         };
         let nodes = state.present().map(node).collect();
-        let decide = fault_tolerance::spare_voters(
-            voters.len(),
-            voters.intersection(&self.connected()).count(),
-        );
+        let decide = fault_tolerance::spare_voters(&metadata, &self.connected());
         ClusterView {
             may_lose: shards.iter().map(|shard| shard.may_lose).chain([decide]).min().unwrap_or(0),
             cluster_id: state.cluster_id.clone(),
@@ -235,12 +234,14 @@ impl Cluster {
         let leader =
             leader.or_else(|| group.as_ref().and_then(|group| group.leader).filter(is_slow));
         let heard = self.inner.leaders.of(shard, self.now());
-        let (voters, learners): (BTreeSet<u64>, BTreeSet<u64>) = match (group, heard) {
-            (Some(group), _) => (group.voters, group.learners),
-            (None, Some(heard)) => {
-                (heard.lead.voters.into_iter().collect(), heard.lead.learners.into_iter().collect())
-            }
-            (None, None) => (BTreeSet::new(), BTreeSet::new()),
+        let (voters, learners, joint): (BTreeSet<u64>, BTreeSet<u64>, _) = match (group, heard) {
+            (Some(group), _) => (group.voters, group.learners, group.joint),
+            (None, Some(heard)) => (
+                heard.lead.voters.into_iter().collect(),
+                heard.lead.learners.into_iter().collect(),
+                heard.lead.joint,
+            ),
+            (None, None) => (BTreeSet::new(), BTreeSet::new(), None),
         };
         let placed = state
             .placement
@@ -256,11 +257,12 @@ impl Cluster {
         let arriving = self.inner.files.arriving().get(&ShardId(shard)).copied();
         let joining = placed.iter().filter(|member| !voters.contains(member) && !voters.is_empty());
         let replicas: Vec<ClusterReplica> = voters.union(&learners).map(replica).collect();
-        ClusterShard {
+        let view = ClusterShard {
             shard,
-            may_lose: fault_tolerance::of_shard(leader, &replicas),
+            may_lose: 0,
             leader,
             replicas,
+            joint,
             joining: joining
                 .map(|member| (*member, arriving.filter(|_| *member == self.me())))
                 .collect(),
@@ -273,7 +275,8 @@ impl Cluster {
                 .flatten()
                 .copied()
                 .collect(),
-        }
+        };
+        ClusterShard { may_lose: fault_tolerance::of_shard(&view), ..view }
     }
 
     /// Names of members without a connection to this node.

@@ -334,6 +334,7 @@ impl Cluster {
                 voters: list(group.voters),
                 learners: list(group.learners),
                 membership_committed: group.is_membership_committed && group.joint.is_none(),
+                joint: group.joint,
                 events: replica.shared().try_read().map(|applied| applied.state.counters().events),
             })
         };

@@ -149,6 +149,9 @@ pub struct GroupLeadership {
     pub term: u64,
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
+    /// The old and the new voters, in the middle of a membership change. Not sent by older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joint: Option<[BTreeSet<u64>; 2]>,
     /// Whether this membership is committed. Older builds do not report this, so their reports
     /// never cause a replica to be deleted.
     #[serde(default, rename = "settled")]

@@ -166,6 +166,7 @@ mod tests {
             term,
             voters: vec![1, 2],
             learners: Vec::new(),
+            joint: None,
             membership_committed: true,
             has_majority: true,
             events: None,

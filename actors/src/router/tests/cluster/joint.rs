@@ -76,6 +76,7 @@ async fn two_of_three_voters_can_be_recovered_if_they_lack_a_majority_of_one_set
     let nodes = interrupted(|leader, [a, _]| [leader, a].into()).await;
     until("the metadata is led", || nodes.iter().all(|node| node.1.can_decide().is_ok())).await;
     let (_, best, _) = nodes.iter().max_by_key(|node| group_on(node).last_log_index).expect("two");
+    assert!(best.cluster_view().await.shards[0].joint.is_some());
     let plan = best.plan_recovery().await.expect("there is something to recover");
     assert_eq!((plan.metadata, plan.shards.len()), (false, 1));
     let (by, lost) = (Author::default(), plan.lost.into_iter().collect());

@@ -306,6 +306,7 @@ mod tests {
             leader,
             desired_replicas: vec![1, 2],
             replicas: replicas.into_iter().map(replica).collect(),
+            joint: None,
             joining: Vec::new(),
             leaving: Vec::new(),
             last_failover: None,
