@@ -132,12 +132,10 @@ impl Cluster {
             // Another node may lead the metadata group.
             return self.metadata_leader().map(drop).ok_or(why);
         }
-        let (group, connected) = (RaftReplica::group_of(&meta.raft()), self.connected());
-        let missing: Vec<u64> = group.voters.difference(&connected).copied().collect();
-        if !group.has_majority(&connected) {
+        if let Some(missing) = self.missing_metadata_voters() {
             return Err(format!("{} not reached", node_names(missing)));
         }
-        let is_led = group.leader.is_some_and(|leader| connected.contains(&leader));
+        let is_led = self.group_of(META).leader.is_some_and(|it| self.connected().contains(&it));
         if is_led { Ok(()) } else { Err("their leaders are being elected".to_owned()) }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::json;
+use tallymesh_protocol::hash::named_shards;
 use tokio::time::Instant;
 
 use super::moves::{ask, cluster, show_steps};
@@ -202,8 +203,8 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         }
         if began.elapsed() > LED_WITHIN {
             return Err(CliError::Failed(format!(
-                "shards {} have no leader yet: tallymesh cluster status",
-                ranges(&unled)
+                "there is no leader yet for {}: tallymesh cluster status",
+                named_shards(&unled)
             )));
         }
         tokio::time::sleep(LOOK_EVERY).await;

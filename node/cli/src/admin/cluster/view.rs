@@ -318,7 +318,10 @@ impl Cluster {
                     _ if thin.is_empty() => {
                         "too few voting members of the metadata group can be reached".to_owned()
                     }
-                    _ => format!("shards {} have no replica to spare at the moment", ranges(&thin)),
+                    _ => {
+                        let have = if thin.len() == 1 { "has" } else { "have" };
+                        format!("{} {have} no replica to spare at the moment", named_shards(&thin))
+                    }
                 };
                 format!("no node may fail: {why}")
             }

@@ -79,6 +79,14 @@ fn only_working_voters_make_a_majority() {
 }
 
 #[test]
+fn one_shard_without_a_spare_replica_is_named_in_the_singular() {
+    let mut cluster = fleet(None, None);
+    (cluster.may_lose, cluster.shards[0].may_lose) = (Some(0), Some(0));
+    let (_, why) = cluster.resilience().expect("is known");
+    assert!(why.contains("shard 0 has no replica"), "{why}");
+}
+
+#[test]
 fn numbers_are_told_in_ranges() {
     assert_eq!(ranges(&[0, 1, 2, 5, 7, 8]), "0-2, 5, 7-8");
     assert_eq!(ranges(&[]), "");
