@@ -124,9 +124,9 @@ async fn a_query_does_not_wait_for_a_shard_that_has_long_been_down() {
     clock.skipped_ms.store(10_000, Ordering::Relaxed);
     until("it has long been down", || router.has_long_been_down(SHARD)).await;
 
-    // The wait for a leader would take five seconds.
+    // There is nobody to ask, so only a wait for a leader could take more than one poll.
     let query = router.query(count_query(), TIMEOUT, Partial::Fail);
-    let found = tokio::time::timeout(Duration::from_secs(4), query).await.expect("does not wait");
+    let found = query.now_or_never().expect("does not wait");
     assert!(matches!(&found.answers[..], [(_, answer)] if is_unavailable(answer)));
     router.shutdown().await;
 }
