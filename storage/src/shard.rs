@@ -253,15 +253,16 @@ impl ShardState {
         self.keys.metrics().iter().map(|m| self.info(m)).collect()
     }
 
-    /// The metrics with rows under their `__other__` key.
+    /// The metrics with rows under their `__other__` key whose budget is full at present.
     pub fn metrics_over_budget(&self) -> Vec<MetricInfo> {
+        let Some(budget) = &self.settings.cardinality else { return Vec::new() };
         if self.other_rows.is_empty() {
             return Vec::new();
         }
         self.keys
             .metrics()
             .iter()
-            .filter(|m| !m.others.is_empty())
+            .filter(|m| !m.others.is_empty() && self.keys.is_full(m, budget))
             .map(|m| self.info(m))
             .filter(|m| m.other_rows > 0)
             .collect()

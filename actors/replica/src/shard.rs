@@ -179,7 +179,7 @@ impl Shard {
         self.latest(&self.metrics, ShardState::metrics)
     }
 
-    /// The metrics that exceeded their cardinality budget. As current as [`Self::stats`].
+    /// The metrics that are over their cardinality budget. As current as [`Self::stats`].
     pub fn metrics_over_budget(&self) -> Vec<MetricInfo> {
         self.latest(&self.over_budget, ShardState::metrics_over_budget)
     }

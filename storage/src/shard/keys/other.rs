@@ -115,12 +115,25 @@ impl KeyTable {
 
     /// How many more keys of a defined metric the budget allows.
     pub fn room_for(&self, tenant: &str, metric: &str, budget: &KeyBudget) -> u64 {
-        let keys =
-            self.metric(MetricKind::Defined, tenant, metric).map_or(0, |m| m.ids.len() as u64);
+        self.room(MetricKind::Defined, tenant, metric, budget)
+    }
+
+    fn room(&self, kind: MetricKind, tenant: &str, metric: &str, budget: &KeyBudget) -> u64 {
+        let keys = self.metric(kind, tenant, metric).map_or(0, |m| m.ids.len() as u64);
         let of_tenant =
             budget.keys.saturating_sub(self.tenants.get(tenant).map_or(0, |of| of.keys));
-        let of_metric = budget.of(MetricKind::Defined, metric).saturating_sub(keys);
+        let of_metric = budget.of(kind, metric).saturating_sub(keys);
         of_tenant.max(budget.reserved.saturating_sub(keys)).min(of_metric)
+    }
+
+    /// Whether a new key of this metric would be counted as `__other__`. For the metric of the
+    /// names beyond the budget, whether a new name would.
+    pub fn is_full(&self, of: &MetricKeys, budget: &KeyBudget) -> bool {
+        if of.kind == MetricKind::Default && of.metric == OTHER {
+            self.tenants.get(&of.tenant).map_or(0, |used| used.event_names) >= budget.event_names
+        } else {
+            self.room(of.kind, &of.tenant, &of.metric, budget) == 0
+        }
     }
 
     /// The metric for event names beyond the budget, if it has events.

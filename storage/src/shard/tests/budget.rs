@@ -385,12 +385,34 @@ fn duplicates_are_recognised_under_any_key() {
     state.apply(index, &command).expect("applies");
     let again = state.apply(4, &encode_batches(BASE_MS, &[encode(&events, 0)])).expect("applies");
     assert_eq!(counts_of(&again), [(0, 10)]);
-    let info = &state.metrics_over_budget()[0];
+    let info = &state.metrics()[0];
     assert_eq!(
         (info.metric.as_str(), info.keys, info.other_rows),
         ("event0", 10, 8),
         "keys are known by now, their events stay where they were"
     );
+}
+
+fn set_budget(state: &mut ShardState, index: u64, budget: KeyBudget) {
+    state.apply(index, &configure(index, Some(budget)).1).expect("applies");
+}
+
+#[test]
+fn a_metric_is_over_its_budget_only_while_that_is_full() {
+    let mut state = ShardState::new(OPTIONS);
+    set_budget(&mut state, 1, budget(100, 2, 1));
+    apply(&mut state, 2, &[keyed(1, 0, 1), keyed(2, 0, 2), keyed(3, 0, 3), keyed(4, 2, 1)]);
+    let over = |state: &ShardState| {
+        ["event0", OTHER].map(|name| state.metrics_over_budget().iter().any(|m| m.metric == name))
+    };
+    assert_eq!(over(&state), [true, true]);
+    set_budget(&mut state, 3, budget(100, 3, 1));
+    assert_eq!(over(&state), [false, true]);
+    set_budget(&mut state, 4, budget(4, 3, 2));
+    assert_eq!(over(&state), [true, false], "all metrics together have no room");
+    let all = state.keys.own().collect();
+    state.keys.forget(&all);
+    assert_eq!(over(&state), [false, false]);
 }
 
 #[test]

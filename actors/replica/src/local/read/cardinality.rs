@@ -68,7 +68,7 @@ impl LocalShards {
             .unwrap_or_default()
     }
 
-    /// The metrics that exceeded their budget, worst first. A key that several shards have is
+    /// The metrics that are over their budget, worst first. A key that several shards have is
     /// counted once for each. Never blocks, like [`Self::status`].
     pub fn metrics_over_budget(&self) -> Vec<MetricInfo> {
         let mut metrics = joined(self.running().iter().flat_map(|s| s.metrics_over_budget()));
