@@ -122,11 +122,12 @@ impl ShardState {
     /// If the keys use up most of a cardinality budget, selects windows to move to history so that
     /// their keys can be removed.
     pub fn leaving_for_keys(&self) -> Option<LeavingShard> {
-        if self.is_short_of_keys() {
-            self.leaving_before(u64::MAX, Some(self.log_time_ms.saturating_sub(KEYS_STAY_MS)))
-        } else {
-            None
-        }
+        let old_ms = self.log_time_ms.saturating_sub(KEYS_STAY_MS);
+        self.is_short_of_keys().then(|| {
+            // A handful of keys is not worth a file every hour.
+            let before_ms = if self.has_many_keys() { old_ms } else { Grain::Day.floor(old_ms) };
+            self.leaving_before(u64::MAX, Some(before_ms))
+        })?
     }
 
     fn leaving_before(&self, bytes_max: u64, before_ms: Option<i64>) -> Option<LeavingShard> {
@@ -144,8 +145,14 @@ impl ShardState {
         }
     }
 
-    /// Whether keys use up most of a budget, so that some should be removed.
+    /// Whether keys use up most of a budget, so that some should be removed. A small budget may
+    /// have been chosen to fit exactly, so it has to be full and to have overflowed.
     pub fn is_short_of_keys(&self) -> bool {
+        // The metric of the names beyond their budget has no keys to give back.
+        self.has_many_keys() || self.metrics_over_budget().iter().any(|metric| metric.keys > 0)
+    }
+
+    fn has_many_keys(&self) -> bool {
         self.settings.cardinality.as_ref().is_some_and(|budget| self.keys.is_nearly_full(budget))
     }
 

@@ -297,7 +297,7 @@ impl KeyTable {
         self.metrics.iter().flat_map(|metric| metric.ids.iter().copied())
     }
 
-    /// Whether any budget is at least three-quarters used.
+    /// Whether any budget is at least three-quarters used, by more than the reserved keys.
     pub fn is_nearly_full(&self, budget: &KeyBudget) -> bool {
         let is_full = |keys: u64, all: u64| keys > budget.reserved && keys >= all - all / 4;
         self.tenants.values().any(|used| is_full(used.keys, budget.keys))

@@ -416,6 +416,20 @@ fn a_metric_is_over_its_budget_only_while_that_is_full() {
 }
 
 #[test]
+fn a_small_budget_moves_whole_days_once_it_has_overflowed() {
+    let mut state = ShardState::new(OPTIONS);
+    set_budget(&mut state, 1, KeyBudget { reserved: 16, ..budget(100, 2, 1) });
+    apply(&mut state, 2, &[keyed(1, 0, 1), keyed(2, 0, 2), keyed(3, 2, 1)]);
+    assert!(!state.is_short_of_keys(), "the keys fit, and names are never freed");
+    apply(&mut state, 3, &[keyed(4, 0, 3)]);
+    assert!(state.is_short_of_keys());
+    for hour in 4..=48 {
+        state.apply(hour, &encode_tick(BASE_MS + hour as i64 * DAY_MS / 24)).expect("applies");
+        assert_eq!(state.leaving_for_keys().is_some(), hour == 48, "after {hour} hours");
+    }
+}
+
+#[test]
 fn a_million_keys_stay_within_the_budget() {
     let mut state = ShardState::new(OPTIONS);
     let (index, command) = configure(1, Some(budget(1_000, 500, 20)));
