@@ -392,7 +392,7 @@ impl ShardState {
                 if let Some(of) = &replayed
                     && of.contains(&metric_of[row.key as usize])
                 {
-                    self.replays.append(self.log_time_ms, row);
+                    self.replays.append(self.log_time_ms, row, &self.keys);
                 }
                 late.note(row.time_ms);
                 counts.counted += 1;
@@ -426,7 +426,7 @@ impl ShardState {
                     if let Some(of) = &replayed
                         && of.contains(&metric_of[row.key as usize])
                     {
-                        self.replays.append(self.log_time_ms, row);
+                        self.replays.append(self.log_time_ms, row, &self.keys);
                     }
                     self.counters.derived_rows += 1;
                     derived += 1;

@@ -5,21 +5,21 @@
 mod holders;
 mod save;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use tallymesh_protocol::event::batch;
 use tallymesh_protocol::history::OfMetric;
-use tallymesh_protocol::key::{KeyView, MetricKind};
+use tallymesh_protocol::key::MetricKind;
 use tallymesh_protocol::replay::deleted::DeletedEvents;
 use tallymesh_protocol::replay::{Days, ReplayEntry, ReplayOf, ReplayStep, is_within};
-use tallymesh_protocol::time::HOUR_MS;
+use tallymesh_protocol::time::{Grain, HOUR_MS};
 
 pub use holders::{Deletion, Holders};
 pub use save::{ReplaysManifest, ReplaysSave, SavedReplays};
 
 use super::apply::{PartKeys, hash_of};
-use super::keys::{KeyTable, is_other};
+use super::keys::{KeyTable, MetricKeys};
 use super::{ShardState, window_settings};
 use crate::StorageError;
 use crate::windows::{Row, Superseded, WindowSettings, WindowStore};
@@ -50,9 +50,9 @@ struct Running {
     /// Events that will be deleted when the windows are replaced, and their days.
     taken: Arc<DeletedEvents>,
     taken_of: Vec<Days>,
-    /// Number of events in the new windows by key. Snapshots do not keep it, because only the leader
-    /// that is reading the events needs it.
-    by_key: HashMap<u32, u64>,
+    /// The events in the new windows, by number of the metric and start of the day. Snapshots do
+    /// not keep this, because only the leader that is reading the events needs it.
+    counted: BTreeMap<u32, BTreeMap<i64, EventCounts>>,
     /// Whether an earlier event has found its budget used up. Long texts are `__other__` without
     /// that. Snapshots do not keep this either.
     has_overflowed: bool,
@@ -62,7 +62,13 @@ struct Running {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overflow {
     pub of: OfMetric,
-    /// All events in its new windows.
+    /// By start of the day, UTC milliseconds.
+    pub days: BTreeMap<i64, EventCounts>,
+}
+
+/// The events in some windows of a metric.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EventCounts {
     pub events: u64,
     /// Those that are counted as `__other__`.
     pub beyond: u64,
@@ -102,11 +108,15 @@ impl Replays {
     }
 
     #[cold]
-    pub fn append(&mut self, log_time_ms: i64, row: Row) {
+    pub fn append(&mut self, log_time_ms: i64, row: Row, keys: &KeyTable) {
         if let Some(running) =
             self.running.as_mut().filter(|running| is_within(&running.of.days, row.time_ms))
         {
-            *running.by_key.entry(row.key).or_default() += 1;
+            let metric = &keys.metrics()[keys.metric_of()[row.key as usize] as usize];
+            let days = running.counted.entry(metric.number).or_default();
+            let day = days.entry(Grain::Day.floor(row.time_ms)).or_default();
+            day.events += 1;
+            day.beyond += u64::from(metric.others.contains(&row.key));
             running.windows.append(log_time_ms, row);
         }
     }
@@ -185,32 +195,26 @@ impl ShardState {
     /// The event names under which the running replay has counted something, and which may have
     /// been beyond the budget earlier.
     pub fn replay_late_names(&self) -> BTreeSet<String> {
-        let ids = self.replays.running.iter().flat_map(|running| running.by_key.keys());
-        let keys = ids.filter_map(|id| self.keys.key(*id));
-        let is_late = |key: &KeyView<'_>| {
-            let unnamed = self.keys.other_names(key.tenant);
-            key.kind == MetricKind::Default
-                && unnamed.is_some_and(|unnamed| !self.keys.knew_before(key.metric, unnamed))
+        let numbers = self.replays.running.iter().flat_map(|running| running.counted.keys());
+        let metrics = numbers.map(|number| &self.keys.metrics()[*number as usize]);
+        let is_late = |of: &&MetricKeys| {
+            let unnamed = self.keys.other_names(&of.tenant);
+            of.kind == MetricKind::Default
+                && unnamed.is_some_and(|unnamed| !self.keys.knew_before(&of.metric, unnamed))
         };
-        let names = keys.filter(is_late).map(|key| key.metric);
-        BTreeSet::from_iter(names).into_iter().map(str::to_owned).collect()
+        metrics.filter(is_late).map(|of| of.metric.clone()).collect()
     }
 
     /// The metrics of the running replay that have gone beyond their budget.
     pub fn replay_overflows(&self) -> Vec<Overflow> {
-        let mut by_metric = BTreeMap::new();
         let running = self.replays.running.iter().filter(|running| running.has_overflowed);
-        for (id, events) in running.flat_map(|running| &running.by_key) {
-            let Some(key) = self.keys.key(*id) else { continue };
-            let of = (key.tenant, key.metric, key.kind == MetricKind::Defined);
-            let (all, beyond): &mut (u64, u64) = by_metric.entry(of).or_default();
-            *all += events;
-            *beyond += if is_other(key) { *events } else { 0 };
-        }
-        let overflowing = by_metric.into_iter().filter(|(_, (_, beyond))| *beyond > 0);
-        let overflows = overflowing.map(|((tenant, metric, is_defined), (events, beyond))| {
-            let of = OfMetric { tenant: tenant.to_owned(), metric: metric.to_owned(), is_defined };
-            Overflow { of, events, beyond }
+        let counted = running.flat_map(|running| &running.counted);
+        let overflowing = counted.filter(|(_, days)| days.values().any(|day| day.beyond > 0));
+        let overflows = overflowing.map(|(number, days)| {
+            let MetricKeys { kind, tenant, metric, .. } = &self.keys.metrics()[*number as usize];
+            let is_defined = *kind == MetricKind::Defined;
+            let of = OfMetric { tenant: tenant.clone(), metric: metric.clone(), is_defined };
+            Overflow { of, days: days.clone() }
         });
         overflows.collect()
     }
@@ -296,7 +300,7 @@ impl ShardState {
             windows,
             taken,
             taken_of,
-            by_key: HashMap::new(),
+            counted: BTreeMap::new(),
             has_overflowed: false,
         };
         self.replays.running = Some(running.into());
@@ -337,7 +341,7 @@ impl ShardState {
                 weight: batch.weight(event),
             };
             if is_counted(row.key) {
-                self.replays.append(self.log_time_ms, row);
+                self.replays.append(self.log_time_ms, row, &self.keys);
                 sum = sum.wrapping_add(hash_of(&row));
             }
         }

@@ -53,7 +53,12 @@ pub struct DaySurvey {
 }
 
 fn slices(days: Days) -> ScanPlan {
-    let starts = (days.from_ms..days.to_ms).step_by(DAY_MS as usize);
+    day_by_day(&[days])
+}
+
+/// A plan with one slice and one bucket for each day.
+pub(super) fn day_by_day(days: &[Days]) -> ScanPlan {
+    let starts = days.iter().flat_map(|days| (days.from_ms..days.to_ms).step_by(DAY_MS as usize));
     let slice =
         |(from_ms, bucket)| Slice { from_ms, to_ms: from_ms + DAY_MS, grain: Grain::Day, bucket };
     let slices: Vec<Slice> = starts.zip(0..).map(slice).collect();

@@ -21,17 +21,17 @@ use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::replay::Overflow;
+use tallymesh_storage::shard::replay::EventCounts;
 use tokio::time::Instant;
 
-use super::days::{ANSWER_TIME_MAX, counted_in, kept_by_name, shard_query};
+use super::days::{ANSWER_TIME_MAX, counted_in, day_by_day, kept_by_name, shard_query};
 use super::files::{FilesSeen, files_of};
 use super::order::Order;
 use super::read::ReplayError;
 use crate::lake::History;
 
-/// Checks that the new windows of a shard tell apart all events that the old ones did. Returns how
-/// many they have in `__other__`.
+/// Checks that the new windows of a shard tell apart as many events as the old ones did, and that
+/// no day pays for the others. Returns how many they have in `__other__`.
 pub(super) async fn check(
     router: &ShardRouter,
     history: &Arc<History>,
@@ -43,7 +43,7 @@ pub(super) async fn check(
     let until = Instant::now() + ANSWER_TIME_MAX;
     // The new windows come first, so that events that arrive in between do not look like losses.
     let overflows = router.look(shard, until, ShardState::replay_overflows).await?;
-    let beyond = overflows.iter().map(|of| of.beyond).sum();
+    let beyond = overflows.iter().flat_map(|of| of.days.values()).map(|day| day.beyond).sum();
     for new in overflows {
         let (of, days) = (tenant.clone(), order.days.clone());
         let until = Instant::now() + ANSWER_TIME_MAX;
@@ -54,10 +54,15 @@ pub(super) async fn check(
         if in_files.files.is_empty() && in_files.parts.is_empty() {
             break;
         }
-        let old = in_old_windows(router, tenant, shard, new.of.clone(), &order.days).await?;
+        let (old, old_days) = in_old_windows(router, tenant, shard, &new.of, &order.days).await?;
+        let events: u64 = new.days.values().map(|day| day.events).sum();
+        let in_other: u64 = new.days.values().map(|day| day.beyond).sum();
         // Deleted events may all have been in `__other__`, and must not hide those that move there.
-        let deleted = if order.back.is_some() { old.events.saturating_sub(new.events) } else { 0 };
-        if new.beyond + deleted > old.beyond {
+        let deleted = if order.back.is_some() { old.events.saturating_sub(events) } else { 0 };
+        let has_worse_day = old_days
+            .iter()
+            .any(|(day_ms, old)| new.days.get(day_ms).is_some_and(|new| is_worse(*old, *new)));
+        if in_other + deleted > old.beyond || has_worse_day {
             return Err(ReplayError::Permanent(format!(
                 "`{}` has more keys on these days than its budget, so exact counts could become \
                  `{OTHER}`: choose fewer days at a time, or raise its budget in \
@@ -71,6 +76,16 @@ pub(super) async fn check(
         Err(problem) if problem.code.is_retryable() => Err(problem.into()),
         Err(problem) => Err(ReplayError::Permanent(problem.detail)),
     }
+}
+
+/// Whether a day loses too many exact counts to `__other__`: any if it was within the budget, and
+/// otherwise more than half, because a replay seldom admits the very keys that ingest did.
+fn is_worse(old: EventCounts, new: EventCounts) -> bool {
+    let exact = |day: EventCounts| day.events.saturating_sub(day.beyond);
+    // Neither events that are gone nor those that are counted for the first time are a loss.
+    let moved = exact(old).saturating_sub(exact(new)).min(new.beyond.saturating_sub(old.beyond));
+    let allowed = if old.beyond == 0 { 0 } else { exact(old) / 2 };
+    moved > allowed
 }
 
 /// Checks that the new windows of a shard have no events that were counted among the names beyond
@@ -141,19 +156,45 @@ async fn ask(
     Ok(own.map(|(_, answer)| answer).transpose()?.unwrap_or_default().with_cells_only())
 }
 
+/// The events of a metric on these days: in all, and by start of the day.
 async fn in_old_windows(
     router: &ShardRouter,
     tenant: &Tenant,
     shard: ShardId,
-    of: OfMetric,
+    of: &OfMetric,
     days: &[Days],
-) -> Result<Overflow, Problem> {
+) -> Result<(EventCounts, BTreeMap<i64, EventCounts>), Problem> {
     let select = if of.is_defined { MetricSelector::Defined } else { MetricSelector::Event };
-    let query = |filters| shard_query(tenant, select(of.metric.clone()), filters, all_of(days));
+    let plan = day_by_day(days);
+    let query = |filters| shard_query(tenant, select(of.metric.clone()), filters, plan.clone());
     let (dimension, values) = (DimensionRef::Index(0), vec![Some(OTHER.to_owned())]);
     let all = ask(router, shard, query(Vec::new())).await?;
-    let events = all.cells.iter().map(|cell| cell.values.count).sum();
     let is_other = DimensionFilter { dimension, negated: false, values, like: None };
-    let beyond = ask(router, shard, query(vec![is_other])).await?.other.counted;
-    Ok(Overflow { of, events, beyond })
+    let beyond = ask(router, shard, query(vec![is_other])).await?;
+    let day_ms = |bucket: u32| plan.slices[bucket as usize].from_ms;
+    let mut by_day = BTreeMap::<i64, EventCounts>::new();
+    for cell in &all.cells {
+        by_day.entry(day_ms(cell.bucket)).or_default().events += cell.values.count;
+    }
+    // Unlike the total, these include keys of which only the first value was too long.
+    for cell in &beyond.cells {
+        by_day.entry(day_ms(cell.bucket)).or_default().beyond += cell.values.count;
+    }
+    let events = by_day.values().map(|day| day.events).sum();
+    Ok((EventCounts { events, beyond: beyond.other.counted }, by_day))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_is_worse_only_if_its_exact_counts_move_to_other() {
+        let day = |exact: u64, beyond: u64| EventCounts { events: exact + beyond, beyond };
+        assert!(is_worse(day(80, 0), day(79, 1)), "it was within the budget");
+        assert!(is_worse(day(100, 1), day(49, 52)), "it loses most");
+        assert!(!is_worse(day(100, 50), day(90, 60)), "the ranking has shifted");
+        assert!(!is_worse(day(10, 0), day(10, 70)), "the metric was defined late that day");
+        assert!(!is_worse(day(100, 50), day(10, 50)), "events were deleted");
+    }
 }

@@ -1,6 +1,8 @@
 //! Computing a new metric from stored raw events: the result is the same as if the metric had
 //! always been defined.
 
+mod budget;
+
 use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::{ByteSize, Keep, Period};

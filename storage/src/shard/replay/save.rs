@@ -140,7 +140,7 @@ impl Replays {
                 ref windows,
                 ref taken,
                 ref taken_of,
-                by_key: _,
+                counted: _,
                 has_overflowed: _,
             } = **running;
             let stands = Stands {
@@ -199,7 +199,7 @@ impl Replays {
                 windows,
                 taken,
                 taken_of,
-                by_key: Default::default(),
+                counted: Default::default(),
                 has_overflowed: false,
             }))
         };
