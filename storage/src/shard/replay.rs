@@ -152,6 +152,11 @@ impl ShardState {
         self.replays.over.contains(&number)
     }
 
+    /// Number of the replay that finished last, successfully or not.
+    pub fn last_replay(&self) -> Option<u64> {
+        self.replays.over.back().copied()
+    }
+
     /// Returns those of `ids` that deduplication would recognise.
     ///
     /// # Errors

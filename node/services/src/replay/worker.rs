@@ -299,6 +299,7 @@ impl Replays {
         number: u64,
         if_unreadable: IfUnreadable,
     ) -> Result<(ShardProgress, u64), ReplayError> {
+        self.history.free_keys_for_replay(&self.router, shard).await;
         let attempt = self.ids.next() as u64;
         let has_passes = self.router.agreed().state().all_read(FORMAT_PASSES);
         if has_passes && order.back.is_some() {

@@ -10,8 +10,9 @@ use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::history::KeysInUse;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
-use crate::lake::{RECHECK_MS, apply, look};
+use crate::lake::{History, RECHECK_MS, SHARD_TIMEOUT, apply, look};
 use crate::node::pause;
 
 /// Time between searches without a special reason. Each reads the key of every window in memory.
@@ -25,8 +26,9 @@ pub(super) struct KeySearches(Mutex<HashMap<ShardId, Pause>>);
 #[derive(Clone, Copy)]
 struct Pause {
     until_ms: i64,
-    /// [`ShardState::swapped_index`]: a later deletion or replay ends the pause.
-    swapped_index: u64,
+    /// [`ShardState::last_replay`]: a later deletion or replay ends the pause. Even one that
+    /// failed leaves keys behind.
+    last_replay: Option<u64>,
 }
 
 impl KeySearches {
@@ -43,19 +45,32 @@ impl KeySearches {
         let paused = self.0.lock().get(&shard).copied();
         let paused = paused.filter(|it| pause::lasts(it.until_ms, SEARCH_INTERVAL_MS, now_ms));
         let due = look(router, shard, move |state| {
-            let is_due = paused.is_none_or(|it| it.swapped_index != state.swapped_index());
-            (is_due && state.can_remove_keys())
-                .then(|| (state.swapped_index(), state.keys_in_use()))
+            let is_due = paused.is_none_or(|it| it.last_replay != state.last_replay());
+            (is_due && state.can_remove_keys()).then(|| (state.last_replay(), state.keys_in_use()))
         });
-        let Some((swapped_index, keys)) = due.await.flatten() else { return false };
+        let Some((last_replay, keys)) = due.await.flatten() else { return false };
         let removed = remove(router, shard, keys).await;
         if removed.is_none() {
             tracing::info!(%shard, "cannot remove unused keys while the shard is busy; retrying later");
         }
         let pause_ms = if removed.is_some() { SEARCH_INTERVAL_MS } else { RECHECK_MS };
         let until_ms = now_ms.saturating_add(pause_ms);
-        self.0.lock().insert(shard, Pause { until_ms, swapped_index });
+        self.0.lock().insert(shard, Pause { until_ms, last_replay });
         removed == Some(true)
+    }
+}
+
+impl History {
+    /// Does a search that is due right away if the shard is short of keys, because none can be
+    /// removed during a replay. Gives up if the shard stays busy with its files.
+    pub(crate) async fn free_keys_for_replay(&self, router: &ShardRouter, shard: ShardId) {
+        let is_short = look(router, shard, ShardState::is_short_of_keys).await == Some(true);
+        if !is_short || !router.knows_history() {
+            return;
+        }
+        let Ok(_moves) = timeout(SHARD_TIMEOUT, self.lock_moves(shard)).await else { return };
+        let now_ms = router.clock().wall_ms();
+        self.maintenance.key_searches.remove_unused(router, shard, now_ms).await;
     }
 }
 

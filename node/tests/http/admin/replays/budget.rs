@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
-use tallymesh_protocol::time::DAY_MS;
+use tallymesh_protocol::time::{DAY_MS, rfc3339};
 
 use super::until_done;
 use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
@@ -34,7 +34,7 @@ async fn replay(node: &TestNode, request: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gain_on_one_day_does_not_hide_a_loss_on_another() {
+async fn a_replay_that_makes_one_day_worse_fails_and_gives_its_keys_back() {
     let clock = ForwardClock::new();
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let node = TestNode::start_on(machine, |config| {
@@ -55,6 +55,9 @@ async fn a_gain_on_one_day_does_not_hide_a_loss_on_another() {
     // The budget goes to `c`, which would shrink `__other__` from 200 events to 180.
     let failed = replay(&node, json!({"metric": "m"})).await;
     assert!(failed.to_string().contains("choose fewer days"), "{failed}");
+    let (from, to) = (rfc3339(first_ms), rfc3339(first_ms + DAY_MS));
+    let fewer = replay(&node, json!({"metric": "m", "from": from, "to": to})).await;
+    assert_eq!(fewer["state"], "done", "{fewer}");
     let got = node.get("/v1/query?metric=m&range=30d&filter=page^=a").await.body;
     assert_eq!(got["data"][0]["values"]["count"], 80, "{got}");
 }
