@@ -18,7 +18,7 @@ use super::meta::audit::{Author, with_audit_entry};
 use super::meta::group::META;
 use super::meta::settings::{Copies, SettingsChange};
 use super::meta::{MemberState, MetaCommand, MetaState};
-use super::placement::plan::{self, NodeAvailability, Step};
+use super::placement::plan::{self, Step};
 use super::replicas::files::SnapshotProgress;
 use super::services::Exports;
 use crate::messages::Failover;
@@ -332,11 +332,6 @@ impl Cluster {
         self.state().name_of(member)
     }
 
-    fn availability(&self) -> NodeAvailability {
-        let here: BTreeSet<u64> = self.alive().union(&self.connected()).copied().collect();
-        NodeAvailability { alive: here, ..NodeAvailability::default() }
-    }
-
     /// Returns the shard moves that would balance the cluster.
     pub fn plan(&self) -> Vec<Step> {
         plan::all(MetaState::clone(&self.state()), &self.availability(), PLAN_STEPS_MAX)
@@ -526,7 +521,8 @@ impl Cluster {
                 self.name_of(to)
             )));
         }
-        if !self.availability().alive.contains(&to) {
+        let nodes = self.availability();
+        if !nodes.alive.contains(&to) {
             return Err(AdminError(format!("node {} is down", self.name_of(to))));
         }
         if self.cut_off_from_store().contains(&to) {
@@ -535,10 +531,17 @@ impl Cluster {
                 self.name_of(to)
             )));
         }
-        let mut replicas = placement.replicas.clone();
+        let (mut replicas, loads) = (placement.replicas.clone(), plan::Loads::new(&state, &nodes));
         match replicas.iter().position(|member| *member == to) {
             Some(at) => replicas.swap(0, at),
-            None => replicas[0] = to,
+            None if loads.has_room(to, shard.into(), plan::Reason::Space) => replicas[0] = to,
+            None => {
+                return Err(AdminError(format!(
+                    "node {} has no room for shard {shard} (free space, lake.disk_max or \
+                     lake.journeys_max)",
+                    self.name_of(to)
+                )));
+            }
         }
         Ok(Step {
             shard,

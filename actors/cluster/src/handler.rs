@@ -324,6 +324,7 @@ impl Cluster {
 
     fn heartbeat(&self) -> Heartbeat {
         let (connected, disk_hangs) = (self.connected(), self.local().disk_hangs());
+        let measured = self.inner.measured.read().clone();
         let lead = |(shard, replica): (ShardId, Arc<RaftReplica>)| {
             let group = replica.group();
             let list = |members: BTreeSet<u64>| members.into_iter().collect();
@@ -336,6 +337,7 @@ impl Cluster {
                 membership_committed: group.is_membership_committed && group.joint.is_none(),
                 joint: group.joint,
                 events: replica.shared().try_read().map(|applied| applied.state.counters().events),
+                size: measured.shards.get(&shard.0).copied(),
             })
         };
         let state = self.state();
@@ -356,6 +358,7 @@ impl Cluster {
             taken: self.inner.services.usage.mine(),
             exports: self.inner.services.exports(),
             store: self.store_report(),
+            capacity: measured.nodes.get(&self.me()).copied(),
         }
     }
 }

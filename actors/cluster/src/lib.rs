@@ -47,7 +47,7 @@ pub use admin::recovery::{Fate, Recovery, ShardLoss};
 pub use admin::{AdminError, ClusterNode, ClusterReplica, ClusterShard, ClusterView};
 pub use detector::failovers::Takeover;
 pub use replicas::files::SnapshotProgress;
-pub use start::options::{ClusterOptions, NodeOptions, ONLY_NODE, StartError};
+pub use start::options::{ClusterOptions, DiskShares, NodeOptions, ONLY_NODE, StartError};
 pub use start::start;
 
 use bootstrap::driver::BootstrapService;
@@ -101,6 +101,8 @@ struct Inner {
     files: PeerFiles,
     loans: Arc<replicas::loans::Loans>,
     leaders: Leaders,
+    /// This node's capacity and the sizes of its replicas, as last measured.
+    measured: RwLock<services::room::Room>,
     clocks: Clocks,
     /// For each group that this node leads: the term, and the time at which it became leader.
     leading: RwLock<BTreeMap<ShardId, (u64, Duration)>>,

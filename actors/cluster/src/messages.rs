@@ -23,6 +23,7 @@ use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 use super::meta::MetaCommand;
 use super::services::Exports;
 use super::services::audits::AuditOrder;
+use super::services::room::{Capacity, Size};
 use super::services::store_access::StoreReport;
 use super::services::usage::IngestCounts;
 
@@ -164,6 +165,9 @@ pub struct GroupLeadership {
     /// shows how many events the survivors lack.
     #[serde(default)]
     pub events: Option<u64>,
+    /// `None` until the replica has been measured, and from older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<Size>,
 }
 
 fn yes() -> bool {
@@ -217,6 +221,9 @@ pub struct Heartbeat {
     /// The sender's access to the history store. `None` if it knows of none, and from older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreReport>,
+    /// `None` while the sender starts, and from older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capacity: Option<Capacity>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

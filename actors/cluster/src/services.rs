@@ -5,6 +5,7 @@
 pub mod audits;
 pub mod profiles;
 pub mod queries;
+pub mod room;
 pub mod store_access;
 pub mod usage;
 

@@ -27,7 +27,7 @@ use super::meta::MetaCommand;
 use super::meta::group::machine::MetaMachine;
 use super::meta::group::{META, MetaGroup, MetaStorage};
 use super::meta::metrics::configured::with_configured;
-use super::placement::{rebalancer, reconciler};
+use super::placement::{disks, rebalancer, reconciler};
 use super::readiness::removal::Removal;
 use super::replicas::files::{LocalFiles, PeerFiles};
 use super::replicas::loans::Loans;
@@ -276,6 +276,7 @@ pub async fn start(
     );
     let gossip = Gossip::start(gossip, dial, &network).await.map_err(invalid)?;
     let clocks = Clocks::new(clock.clone());
+    let files = PeerFiles::new(peers.clone(), local.clone(), cluster.disk.thresholds);
     let inner = Inner {
         node,
         me: node.member(),
@@ -283,7 +284,7 @@ pub async fn start(
         clock,
         meta_server: Default::default(),
         meta_networks: PeerNetworks::new(Arc::new(peers.clone()), META),
-        files: PeerFiles::new(peers.clone(), local.clone()),
+        files,
         loans,
         peers,
         view: gossip.view(),
@@ -295,6 +296,7 @@ pub async fn start(
         local,
         services,
         leaders: Leaders::default(),
+        measured: Default::default(),
         clocks,
         leading: Default::default(),
         down_since: Default::default(),
@@ -450,6 +452,7 @@ impl Cluster {
     pub async fn open_replicas(&self) {
         let _ = self.inner.replicas_opened_at.set(self.now());
         reconciler::open_missing(self, &self.state()).await;
+        self.spawn("disk-usage", disks::run);
         self.spawn("replicas", reconciler::run);
         self.spawn("replica-comparison", repair::run_comparison);
         self.spawn("replica-repair", repair::run_repair);

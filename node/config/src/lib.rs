@@ -22,8 +22,8 @@ pub mod units;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tallymesh_cluster::ClusterOptions;
 use tallymesh_cluster::meta::settings::IntakeSettings;
+use tallymesh_cluster::{ClusterOptions, DiskShares};
 use tallymesh_protocol::cardinality::CardinalityBudget;
 use tallymesh_protocol::shard_settings::ShardSettings;
 
@@ -139,6 +139,11 @@ impl Config {
             lost_after: self.cluster.lost_after.duration(),
             replica_gc_delay: self.cluster.replica_gc_delay.duration(),
             bulk_bytes_per_second: self.peer.bulk_rate.0,
+            disk: DiskShares {
+                history: self.lake.url.is_empty().then_some(self.lake.disk_max.0),
+                journeys: self.lake.journeys_max.0,
+                thresholds: self.disk.thresholds(),
+            },
         }))
     }
 

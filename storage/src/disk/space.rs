@@ -31,6 +31,11 @@ impl SpaceThresholds {
         let share = u128::from(total_bytes) * u128::from(self.free_permille_min) / 1_000;
         self.free_bytes_min.min(u64::try_from(share).unwrap_or(u64::MAX))
     }
+
+    /// Number of free bytes below which a node makes room, so that it need not refuse writes.
+    pub fn nearly_full_below(&self, total_bytes: u64) -> u64 {
+        self.read_only_below(total_bytes).saturating_mul(2)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -12,6 +12,7 @@ use crate::messages::{GroupLeadership, Heartbeat};
 use crate::meta::MetaState;
 use crate::meta::group::META;
 use crate::services::Exports;
+use crate::services::room::Room;
 use crate::services::store_access::StoreReport;
 
 /// A heartbeat older than this is no longer relied on.
@@ -55,8 +56,9 @@ impl Leaders {
                 let last = known.last.entry(lead.shard).or_insert_with(|| heard.clone());
                 // A busy leader sends no event count, so the previous count is kept.
                 let events = lead.events.or(last.lead.events);
+                let size = lead.size.or(last.lead.size);
                 *last = KnownLeader {
-                    lead: GroupLeadership { events, ..lead.clone() },
+                    lead: GroupLeadership { events, size, ..lead.clone() },
                     ..heard.clone()
                 };
                 known.shards.insert(lead.shard, heard);
@@ -83,6 +85,14 @@ impl Leaders {
     /// Returns the time of this member's last heartbeat.
     pub fn last_heartbeat(&self, member: u64) -> Option<Duration> {
         self.0.read().heartbeats.get(&member).map(|(_, at)| *at)
+    }
+
+    /// The last sizes and capacities that other members have reported.
+    pub fn room(&self) -> Room {
+        let known = self.0.read();
+        let shards = known.last.iter().filter_map(|(shard, it)| Some((*shard, it.lead.size?)));
+        let nodes = known.heartbeats.iter().filter_map(|(of, (it, _))| Some((*of, it.capacity?)));
+        Room { shards: shards.collect(), nodes: nodes.collect() }
     }
 
     /// What this member exports according to its last heartbeat, however old that is.
@@ -170,6 +180,7 @@ mod tests {
             membership_committed: true,
             has_majority: true,
             events: None,
+            size: None,
         };
         Heartbeat { leads: leads.iter().map(lead).collect(), ..Heartbeat::default() }
     }

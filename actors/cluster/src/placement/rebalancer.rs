@@ -49,6 +49,9 @@ const TRANSFER_AFTER: Duration = Duration::from_secs(3);
 const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(2);
 const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
+/// How long moves wait for a node that has come up to report its room. Older builds never do.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// The time since which each member has been up without interruption.
 #[derive(Default)]
 struct Uptimes(BTreeMap<u64, Duration>);
@@ -150,6 +153,7 @@ impl Waits {
 
 pub async fn run(cluster: Cluster, mut context: Context) {
     let mut uptimes = Uptimes::default();
+    let mut unmeasured = Uptimes::default();
     let mut absent = BTreeMap::new();
     let mut pending_settings = PendingSettings::default();
     let mut waits = Waits::default();
@@ -198,7 +202,7 @@ pub async fn run(cluster: Cluster, mut context: Context) {
                 // failed, because a drain depends on these decisions. A node that is shutting down
                 // starts nothing that others would have to finish.
                 if meta.leads() && !cluster.is_leaving() {
-                    lead_cluster(&cluster, meta, &mut absent).await;
+                    lead_cluster(&cluster, meta, &mut absent, &mut unmeasured).await;
                 }
             } else {
                 // Absences are measured afresh if this node becomes leader again, because it did
@@ -331,14 +335,19 @@ fn describe(change: &ChangeMembers<u64, Peer>) -> String {
 
 /// Duties of the metadata group's leader: create the cluster, maintain the members of the metadata
 /// group, and place shards.
-async fn lead_cluster(cluster: &Cluster, meta: &MetaGroup, absent: &mut BTreeMap<u64, Duration>) {
+async fn lead_cluster(
+    cluster: &Cluster,
+    meta: &MetaGroup,
+    absent: &mut BTreeMap<u64, Duration>,
+    unmeasured: &mut Uptimes,
+) {
     let state = meta.state();
     if !state.is_bootstrapped() {
         bootstrap(cluster, meta).await;
         return;
     }
-    let (now, alive, connected) = (cluster.now(), cluster.alive(), cluster.connected());
-    let here: BTreeSet<u64> = alive.union(&connected).copied().collect();
+    let (now, nodes) = (cluster.now(), cluster.availability());
+    let here = &nodes.alive;
     absent.retain(|member, _| !here.contains(member));
     for (member, _) in state.present().filter(|(member, _)| !here.contains(member)) {
         absent.entry(member).or_insert(now);
@@ -347,11 +356,15 @@ async fn lead_cluster(cluster: &Cluster, meta: &MetaGroup, absent: &mut BTreeMap
         .iter()
         .filter(|(_, since)| now.saturating_sub(**since) >= cluster.inner.options.lost_after);
     let lost: BTreeSet<u64> = lost.map(|(member, _)| *member).collect();
-    if meta.reconcile_members(&here, &lost).await {
+    if meta.reconcile_members(here, &lost).await {
         return;
     }
-    place_shards(cluster, meta, NodeAvailability { alive: here, lost, busy: BTreeSet::new() })
-        .await;
+    let is_unmeasured = |it: &u64| state.is_active(*it) && !nodes.room.nodes.contains_key(it);
+    let awaited: BTreeSet<u64> = here.iter().copied().filter(is_unmeasured).collect();
+    unmeasured.update(&awaited, now);
+    if awaited.iter().all(|member| unmeasured.is_up_for(*member, REPORT_WAIT_MAX, now)) {
+        place_shards(cluster, meta, NodeAvailability { lost, ..nodes }).await;
+    }
 }
 
 /// Moves shards to where they should be.

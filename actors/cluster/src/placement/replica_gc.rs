@@ -129,6 +129,7 @@ mod tests {
             membership_committed: true,
             has_majority: true,
             events: None,
+            size: None,
         };
         let mut orphaned = OrphanedReplicas::default();
         let mut look = |remains: &ClosedReplica, heard: Option<&GroupLeadership>, second| {
@@ -160,6 +161,7 @@ mod tests {
             membership_committed: true,
             has_majority: true,
             events: None,
+            size: None,
         };
         assert!(is_removed(&remains, 2, &lead, 1));
         assert!(!is_removed(&remains, 1, &lead, 1), "this node's own word from earlier");

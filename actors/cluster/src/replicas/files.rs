@@ -19,9 +19,10 @@ use tallymesh_replica::local::Rebuild;
 use tallymesh_replica::raft::peers::{NotFetched, SnapshotFetch};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
-use tallymesh_storage::disk::Disk;
+use tallymesh_storage::disk::{Disk, Space};
 use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
+use tallymesh_storage::space::SpaceThresholds;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
@@ -31,6 +32,10 @@ use crate::meta::group::META;
 /// Retry delay and retry limit for requests to a peer that is busy or broke off the transfer.
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const TRIES_MAX: u32 = 50;
+/// For this long after refusing a snapshot for lack of room, a node reports its disk as full.
+const REFUSAL_LASTS: Duration = Duration::from_secs(60);
+/// A refusal is delayed by this much, because the leader asks again at once.
+const REFUSAL_DELAY: Duration = Duration::from_secs(2);
 
 /// The files that this node serves to peers.
 pub(crate) struct LocalFiles {
@@ -80,6 +85,9 @@ pub struct PeerFiles {
     ended: Arc<Mutex<BTreeMap<ShardId, Instant>>>,
     /// Shards whose local files may be damaged, and have to be verified before they are reused.
     unverified: Arc<Mutex<BTreeSet<ShardId>>>,
+    thresholds: SpaceThresholds,
+    /// When a snapshot of each shard was last refused for lack of room.
+    refused: Arc<Mutex<BTreeMap<ShardId, Instant>>>,
 }
 
 /// A lock on a shard's directory: while it is held, nobody else adds or deletes files there.
@@ -100,13 +108,15 @@ impl Drop for DirectoryLock {
 }
 
 impl PeerFiles {
-    pub fn new(peers: Peers, local: LocalShards) -> Self {
+    pub fn new(peers: Peers, local: LocalShards, thresholds: SpaceThresholds) -> Self {
         Self {
             peers,
             local,
             arriving: Arc::default(),
             ended: Arc::default(),
             unverified: Arc::default(),
+            thresholds,
+            refused: Arc::default(),
         }
     }
 
@@ -118,6 +128,12 @@ impl PeerFiles {
     /// Snapshots that this node is receiving.
     pub fn arriving(&self) -> BTreeMap<ShardId, SnapshotProgress> {
         self.arriving.lock().clone()
+    }
+
+    /// The shards whose snapshots have lately been refused for lack of room.
+    pub fn refused(&self) -> Vec<u16> {
+        let refused = self.refused.lock();
+        refused.iter().filter(|(_, at)| at.elapsed() < REFUSAL_LASTS).map(|it| it.0.0).collect()
     }
 
     /// Whether files of a shard are arriving, or a transfer ended less than `time` ago.
@@ -165,14 +181,44 @@ impl PeerFiles {
             if is_unverified { files.expect_whole(named) } else { files.expect(named) }
         });
         let missing = missing.await?;
-        // A repair keeps the old files until it is done, and must not fill the disk for all shards.
-        let bytes: u64 = missing.iter().map(|file| file.bytes).sum();
-        if is_unverified && !self.local.has_room_for(bytes) {
-            return Err(
-                format!("the disk has no room for {} MiB more", bytes.div_ceil(1 << 20)).into()
-            );
-        }
+        self.reserve(lock.shard, missing.iter().map(|file| file.bytes).sum()).await?;
         self.fetch_each((from, &address), &lock, &files, missing).await
+    }
+
+    /// Sets room aside for a snapshot, until its [`DirectoryLock`] is dropped. Old files stay until
+    /// the new ones are installed, so snapshots that would nearly fill the disk take turns.
+    async fn reserve(&self, shard: ShardId, total_bytes: u64) -> Result<(), NotFetched> {
+        let Space { free_bytes, total_bytes: disk_bytes } = self.space();
+        let spare_bytes = free_bytes.saturating_sub(self.thresholds.nearly_full_below(disk_bytes));
+        if !take_turn(&mut self.arriving.lock(), shard, total_bytes, spare_bytes) {
+            tokio::time::sleep(REFUSAL_DELAY).await;
+            return Err("the disk has no room until other snapshots have arrived".into());
+        }
+        self.check_room(shard, total_bytes).await?;
+        self.refused.lock().remove(&shard);
+        Ok(())
+    }
+
+    /// Fails if `bytes` more would leave too little for the log, which all shards share. A node
+    /// that refuses events may still fetch a little, because a snapshot can free space.
+    async fn check_room(&self, shard: ShardId, bytes: u64) -> Result<(), NotFetched> {
+        let space = self.space();
+        let reserve_bytes = self.thresholds.read_only_below(space.total_bytes);
+        if bytes <= space.free_bytes.saturating_sub(reserve_bytes) || self.local.has_room_for(bytes)
+        {
+            return Ok(());
+        }
+        self.arriving.lock().remove(&shard);
+        self.refused.lock().insert(shard, Instant::now());
+        tokio::time::sleep(REFUSAL_DELAY).await;
+        Err(format!("the disk has no room for {} MiB more", bytes.div_ceil(1 << 20)).into())
+    }
+
+    /// A disk that cannot be measured counts as unlimited.
+    fn space(&self) -> Space {
+        let (options, unlimited) =
+            (self.local.options(), Space { free_bytes: u64::MAX, total_bytes: u64::MAX });
+        options.disk.space(&options.data_dir).unwrap_or(unlimited)
     }
 
     async fn fetch_each(
@@ -192,6 +238,8 @@ impl PeerFiles {
         }
         for file in missing {
             let bytes = file.bytes;
+            // The disk may have filled up since the transfer began.
+            self.check_room(shard, bytes).await?;
             let before = SnapshotProgress { done_bytes, total_bytes };
             self.fetch((from, address), lock, files, file, before).await?;
             done_bytes += bytes;
@@ -244,6 +292,23 @@ impl PeerFiles {
     }
 }
 
+/// Lists a snapshot as arriving, unless others are and it does not fit beside them.
+fn take_turn(
+    arriving: &mut BTreeMap<ShardId, SnapshotProgress>,
+    shard: ShardId,
+    total_bytes: u64,
+    spare_bytes: u64,
+) -> bool {
+    arriving.remove(&shard);
+    let awaited = arriving.values().map(|it| it.total_bytes.saturating_sub(it.done_bytes));
+    let may_begin =
+        arriving.is_empty() || awaited.fold(total_bytes, u64::saturating_add) <= spare_bytes;
+    if may_begin {
+        arriving.insert(shard, SnapshotProgress { done_bytes: 0, total_bytes });
+    }
+    may_begin
+}
+
 /// Finds out which files are missing, on a thread that may wait for the disk.
 async fn look(
     lock: &Arc<DirectoryLock>,
@@ -286,6 +351,17 @@ mod tests {
     use tallymesh_storage::files::ImmutableFiles;
 
     use super::*;
+
+    #[test]
+    fn snapshots_that_do_not_fit_together_take_turns() {
+        let mut arriving = BTreeMap::new();
+        let mut begins = |shard, bytes| take_turn(&mut arriving, ShardId(shard), bytes, 100);
+        assert!(begins(0, 150), "alone, it may use the reserve");
+        assert_eq!(
+            [begins(0, 60), begins(1, 50), begins(2, 40), begins(3, 1)],
+            [true, false, true, false]
+        );
+    }
 
     #[test]
     fn serving_one_file_keeps_the_rest_of_its_snapshot() {

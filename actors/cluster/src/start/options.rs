@@ -12,6 +12,7 @@ use tallymesh_replica::raft::{Blocking, CatchUpLimits};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
+use tallymesh_storage::space::SpaceThresholds;
 
 use crate::meta::settings::IntakeSettings;
 
@@ -114,4 +115,20 @@ pub struct ClusterOptions {
     pub replica_gc_delay: Duration,
     /// Rate limit for bulk transfers to all peers together, in bytes per second.
     pub bulk_bytes_per_second: u64,
+    pub disk: DiskShares,
+}
+
+/// How much of a node's disk its shards may take. Shares are fractions of the disk's size.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskShares {
+    /// `None` if history beyond its share moves to a store instead of being deleted.
+    pub history: Option<f64>,
+    pub journeys: f64,
+    pub thresholds: SpaceThresholds,
+}
+
+impl Default for DiskShares {
+    fn default() -> Self {
+        Self { history: None, journeys: 1.0, thresholds: SpaceThresholds::default() }
+    }
 }

@@ -3,6 +3,7 @@
 
 mod joint;
 mod minority;
+mod room;
 mod shrinking;
 mod transfers;
 
@@ -58,6 +59,7 @@ fn member(name: String, peer: String, join: Vec<String>) -> ClusterOptions {
         lost_after: Duration::from_secs(600),
         replica_gc_delay: Duration::from_secs(600),
         bulk_bytes_per_second: 1 << 20,
+        disk: Default::default(),
     }
 }
 

@@ -211,6 +211,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(app.tables.warnings())
         .chain(app.router.journey_warnings())
         .chain(app.router.metadata_warning())
+        .chain(app.router.cluster().into_iter().flat_map(|cluster| cluster.room_warnings()))
         .chain(app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms())))
         .chain(app.backups.warning())
         .chain(app.backups.record().last.and_then(|last| last.warning))

@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::services::room::{Size, TEMPORARY_LOAD_MAX};
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
@@ -42,6 +43,12 @@ use store_disk::{Shortage, status_after_eviction, stored_bytes};
 
 /// How often to check the disk.
 const CHECK_EVERY_MS: i64 = 60_000;
+/// Shares stay raised for this long after replicas were last expected to leave. That bridges pauses
+/// between moves, as while a node that has returned deletes its old replicas.
+const RAISED_FOR_MS: i64 = 15 * MINUTE_MS;
+/// Shares are not raised while less than 1/N of the disk is free, where N is this value. Together
+/// they could exceed the disk.
+const RAISED_FREE_MIN: u64 = 10;
 /// Windows newer than this are never deleted.
 const KEPT_MIN_MS: i64 = DAY_MS;
 /// Raw events newer than this are never deleted. A whole day of them may not fit on the disk.
@@ -88,6 +95,8 @@ pub struct DiskBudget {
     /// The same for journey rows, and the time before which this node had them deleted.
     journeys_share: f64,
     rows_evicted_ms: AtomicI64,
+    /// Set while the shares of this node's disk are raised, in UTC milliseconds.
+    raised_until_ms: Mutex<Option<i64>>,
     thresholds: SpaceThresholds,
     next_ms: AtomicI64,
     /// Whether history exceeded its share at the last check.
@@ -121,6 +130,7 @@ impl DiskBudget {
             share,
             journeys_share: config.lake.journeys_max.0,
             rows_evicted_ms: AtomicI64::new(i64::MIN),
+            raised_until_ms: Mutex::default(),
             thresholds,
             next_ms,
             is_over: AtomicBool::new(false),
@@ -171,9 +181,7 @@ impl DiskBudget {
     /// How many bytes can be written before the disk is nearly full.
     pub fn spare_bytes(&self) -> u64 {
         let spare = |space: Space| {
-            space.free_bytes.saturating_sub(
-                self.thresholds.read_only_below(space.total_bytes).saturating_mul(2),
-            )
+            space.free_bytes.saturating_sub(self.thresholds.nearly_full_below(space.total_bytes))
         };
         self.disk.space(&self.data_dir).map_or(u64::MAX, spare)
     }
@@ -184,7 +192,7 @@ impl DiskBudget {
     }
 
     fn is_short(&self, space: Space) -> bool {
-        space.free_bytes < self.thresholds.read_only_below(space.total_bytes).saturating_mul(2)
+        space.free_bytes < self.thresholds.nearly_full_below(space.total_bytes)
     }
 
     /// Bytes that open tables take on this disk. Hard links to history files are not counted.
@@ -241,6 +249,7 @@ impl DiskBudget {
             return;
         }
         self.next_ms.store(now_ms.saturating_add(CHECK_EVERY_MS), Ordering::Relaxed);
+        self.note_relief(router.cluster().is_some_and(|cluster| cluster.expects_relief()), now_ms);
         if self.is_nearly_full() && self.drop_tables(router).await {
             return;
         }
@@ -268,6 +277,11 @@ impl DiskBudget {
         let Some(over) = over.filter(|_| has_met && router.knows_history()) else { return };
         // Deletion concerns all shards, and this node cannot know what others have in the store.
         if over == Over::Node && has_store {
+            return self.move_sooner(&shards);
+        }
+        // Receipts learn of deletions from the metadata, so none can happen without it. Files take
+        // less room than what is in memory, which gains some time.
+        if !router.reaches_metadata_majority() {
             return self.move_sooner(&shards);
         }
         let with_stored = over == Over::Store;
@@ -314,6 +328,22 @@ impl DiskBudget {
         }
     }
 
+    /// Raises the shares while replicas are expected to leave: what is deleted never returns.
+    fn note_relief(&self, is_expected: bool, now_ms: i64) {
+        let mut until_ms = self.raised_until_ms.lock();
+        let earlier_ms = until_ms.filter(|until_ms| pause::lasts(*until_ms, RAISED_FOR_MS, now_ms));
+        *until_ms = is_expected.then(|| now_ms.saturating_add(RAISED_FOR_MS)).or(earlier_ms);
+    }
+
+    fn in_effect(&self, share: f64, space: Space) -> f64 {
+        let has_room = space.free_bytes >= space.total_bytes / RAISED_FREE_MIN;
+        if has_room && self.raised_until_ms.lock().is_some() {
+            share * TEMPORARY_LOAD_MAX
+        } else {
+            share
+        }
+    }
+
     /// Deletes the oldest days of journey rows if they take too much. Returns whether it did.
     async fn drop_journey_rows(
         &self,
@@ -332,7 +362,7 @@ impl DiskBudget {
             exceeds_budget(
                 rows().map(|own| own.bytes).sum(),
                 space,
-                self.journeys_share,
+                self.in_effect(self.journeys_share, space),
                 read_only_below,
             )
         });
@@ -368,7 +398,7 @@ impl DiskBudget {
         if bytes < self.shard_bytes_max.fetch_min(bytes, Ordering::Relaxed) {
             tracing::warn!(
                 shard_bytes_max = bytes,
-                "disk limit reached (lake.disk_max): moving history to the store sooner than \
+                "disk limit reached (lake.disk_max): moving history to files sooner than \
                  lake.hot and lake.raw say"
             );
         }
@@ -441,7 +471,8 @@ impl DiskBudget {
         let own_space = self.disk.space(&self.data_dir).ok();
         let exceeds = |bytes: u64, space: Option<Space>| {
             space.is_some_and(|space| {
-                exceeds_budget(bytes, space, self.share, self.reserve_bytes(space, awaits_sweep))
+                let share = self.in_effect(self.share, space);
+                exceeds_budget(bytes, space, share, self.reserve_bytes(space, awaits_sweep))
             })
         };
         if let Some(space) = self.store_space().map(swept) {
@@ -490,7 +521,7 @@ fn has_stored_files(shard: &ShardStatus) -> bool {
 fn usage_of(shard: &ShardStatus) -> (u64, u64) {
     let history = &shard.history;
     let raw = history.raw_bytes + history.raw_here.bytes;
-    (raw, raw + shard.window_bytes + history.here.bytes)
+    (raw, Size::from(shard).history_bytes)
 }
 
 /// Whether raw events are a large enough part of history that deleting them helps: of the history

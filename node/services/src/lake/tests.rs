@@ -304,5 +304,6 @@ fn member(at: usize, peers: &[String]) -> ClusterOptions {
         lost_after: Duration::from_secs(600),
         replica_gc_delay: Duration::from_secs(600),
         bulk_bytes_per_second: 1 << 20,
+        disk: Default::default(),
     }
 }

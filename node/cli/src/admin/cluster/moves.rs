@@ -126,6 +126,16 @@ pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     // This view is newer than the plan, so it has the moves that began too early to be listed.
     let first = cluster(&client).await?;
     let stay = staying(&first, &plan, &args.node);
+    let sole = first.shards.iter().filter(|shard| shard.desired_replicas.len() == 1);
+    let stuck: Vec<u16> = sole.map(|shard| shard.shard).filter(|it| stay.contains(it)).collect();
+    if !stuck.is_empty() && first.replication == 1 {
+        return Err(CliError::Failed(format!(
+            "do not stop {}: it has the only copy of {}, and no other node has room. Add a node or \
+             disk space, and the drain continues by itself",
+            args.node,
+            named_shards(&stuck)
+        )));
+    }
     let all = left_to_drain(&first, &stay, &args.node).max(1);
     let last = wait(&client, &args.how, all, &format!("Draining {}", args.node), |cluster| {
         all.saturating_sub(left_to_drain(cluster, &stay, &args.node))
@@ -162,7 +172,7 @@ fn advice(cluster: &Cluster, kept: usize, name: &str) -> String {
     } else {
         format!(
             "{name} leads no shards any more. It keeps {kept} replicas, because no other node can \
-             take them. If you start one, they move there."
+             take them: each has them already, or lacks room. If you start one, they move there."
         )
     };
     let needing = cluster.shards_that_need(name);

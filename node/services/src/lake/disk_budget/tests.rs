@@ -115,3 +115,18 @@ fn tables_have_an_allowance_beyond_the_share() {
         [false, true, false, true]
     );
 }
+
+#[test]
+fn the_share_is_raised_until_a_while_after_replicas_were_expected_to_leave() {
+    let disk = SimDisk::new();
+    disk.set_capacity(Some(1_000));
+    let budget = DiskBudget::new(&Config::default(), Path::new("/data"), Arc::new(disk));
+    let over = |is_expected, minute: i64| {
+        budget.note_relief(is_expected, minute * MINUTE_MS);
+        [750, 751].map(|bytes| budget.over(&[], bytes).is_some())
+    };
+    assert_eq!(over(false, 0), [true, true]);
+    assert_eq!([over(true, 1), over(false, 15)], [[false, true]; 2]);
+    assert!(budget.in_effect(0.5, Space { free_bytes: 99, total_bytes: 1_000 }) <= 0.5);
+    assert_eq!(over(false, 17), [true, true]);
+}

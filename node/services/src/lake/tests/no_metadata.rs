@@ -6,6 +6,7 @@ use tallymesh_replica::raft::RaftReplica;
 
 use super::*;
 use crate::lake::columns;
+use crate::lake::disk_budget::DiskBudget;
 
 const SHARD: ShardId = ShardId(0);
 
@@ -55,6 +56,15 @@ async fn history_moves_without_waiting_for_metadata_that_has_no_majority() {
     assert!(warning.contains("lake.disk_max deletes no history"), "{warning}");
     assert_eq!(columns::agree(router, &late).now_or_never(), Some(false), "waits for a column");
     Box::pin(node.store_events(1..2)).await;
+
+    let mut config = Config::default();
+    (config.lake.url, config.lake.disk_max) = (store.path().display().to_string(), Share(0.0));
+    let budget = DiskBudget::new(&config, node.dir.path(), Arc::new(RealDisk));
+    until("history moves sooner, since it cannot be deleted", async || {
+        budget.enforce(router, async { true }, node.now_ms()).await;
+        budget.shard_bytes_max() < u64::MAX
+    })
+    .await;
 
     // As if an earlier leader had known newer metrics than this node does.
     let mut newer = router.agreed().state().settings_for_shards().expect("settings");

@@ -8,7 +8,7 @@ use tallymesh_replica::raft::Group;
 use super::*;
 use crate::meta::settings::{Copies, SettingsChange};
 use crate::meta::{MemberState, MetaCommand, Placement};
-use crate::placement::plan::tests::{bootstrapped, descriptor};
+use crate::placement::plan::tests::{bootstrapped, descriptor, with_shares};
 use crate::placement::rebalancer::steps::{GroupStep, next_step, successors, would_work};
 
 const SEEDS: u64 = 1_000;
@@ -97,11 +97,16 @@ impl Fleet {
         let _ = self.state.apply(command);
     }
 
-    /// Checks that all moves end, and that no shard does without a node that it could have.
-    fn assert_settles(&mut self) {
+    /// Gives up on the nodes that are down, and runs until nothing changes.
+    fn settle(&mut self) {
         let members = self.state.present().map(|(member, _)| member);
         self.nodes.lost = members.filter(|member| !self.nodes.alive.contains(member)).collect();
         assert!((0..ROUNDS_MAX).any(|_| !self.round()), "shards move in circles");
+    }
+
+    /// Checks that all moves end, and that no shard does without a node that it could have.
+    fn assert_settles(&mut self) {
+        self.settle();
         let good = self.nodes.alive.iter().copied().filter(|node| self.state.is_active(*node));
         let good: BTreeSet<u64> = good.collect();
         let copies = usize::from(self.state.copies()).min(good.len());
@@ -154,4 +159,27 @@ fn repairs_do_not_queue_behind_a_drain() {
     nodes.lost.insert(5);
     let reasons: Vec<Reason> = plan::all(state, &nodes, 3).iter().map(|step| step.reason).collect();
     assert_eq!(reasons, [Reason::Lost, Reason::Missing, Reason::Drain]);
+}
+
+#[test]
+fn moves_come_to_an_end_whatever_the_sizes_of_shards_and_disks() {
+    for seed in 0..SEEDS / 4 {
+        let (rng, mut fleet) = (&mut StdRng::seed_from_u64(seed), Fleet::new(4, 2));
+        fleet.nodes.room = with_shares(&[(); 16].map(|()| rng.random_range(5..200))).room;
+        for _ in 0..10 {
+            fleet.disturb(rng);
+            let room = &mut fleet.nodes.room;
+            room.shards.values_mut().for_each(|size| size.history_bytes += rng.random_range(0..8));
+            room.nodes.values_mut().for_each(|capacity| capacity.is_full = rng.random_bool(0.1));
+            fleet.round();
+        }
+        fleet.settle();
+        for (group, placement) in fleet.groups.iter().zip(&fleet.state.placement) {
+            assert_eq!(
+                group.voters,
+                BTreeSet::from_iter(placement.replicas.clone()),
+                "seed {seed}"
+            );
+        }
+    }
 }
