@@ -28,6 +28,8 @@ struct Group {
     purged: Option<u64>,
     sequence: u32,
     is_stopped: bool,
+    /// Whether unknown records are lost, which may have replaced some of the entries.
+    has_gap: bool,
 }
 
 impl LogRemains {
@@ -82,7 +84,7 @@ impl LogRemains {
     }
 
     fn forget_ends(&mut self) {
-        self.groups.values_mut().for_each(|group| group.end = None);
+        self.groups.values_mut().for_each(|group| (group.end, group.has_gap) = (None, true));
     }
 
     fn read_segment(
@@ -132,11 +134,12 @@ impl Group {
     fn apply(&mut self, head: &RecordHead, entry: Option<LogEntry>) {
         let (index, after) = (head.index, head.index.saturating_add(1));
         self.sequence = head.sequence;
+        let keeps_originals = head.is_carried() && !self.has_gap;
         match head.kind {
             // Carrying changes no entry, so the originals stay in case their copies are damaged.
-            Kind::Truncate if head.is_carried() => {}
+            Kind::Truncate if keeps_originals => {}
             Kind::Append => {
-                if !head.is_carried() {
+                if !keeps_originals {
                     self.end_at(index);
                 }
                 self.entries.extend(entry.map(|entry| (index, entry)));

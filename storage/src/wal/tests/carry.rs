@@ -112,6 +112,8 @@ fn an_original_stands_in_for_a_damaged_copy_but_not_for_a_replacement() {
         // This entry keeps the segments with the originals.
         log.append_now(2, entries(1, 1, 10)).unwrap();
         log.append_now(1, entries(1, 3, 800)).unwrap();
+        let unrelated = segments(&disk).len();
+        (2..30).for_each(|index| log.append_now(2, entries(index, index, 700)).unwrap());
         if is_copy {
             carry(&mut log).unwrap();
         } else {
@@ -129,6 +131,10 @@ fn an_original_stands_in_for_a_damaged_copy_but_not_for_a_replacement() {
         assert!(!remains.is_intact());
         let last = if is_copy { 4 } else { 1 };
         assert_eq!(remains.entries(1, 1), (entries(1, last, 800), is_copy));
+
+        disk.remove(&segments(&disk)[unrelated]).unwrap();
+        let remains = LogRemains::read(&disk, Path::new(DIR)).unwrap();
+        assert_eq!(remains.entries(1, 1), (entries(1, 1, 800), false), "it may have replaced them");
     }
 }
 
