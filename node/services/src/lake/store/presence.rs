@@ -157,7 +157,8 @@ impl History {
         } else {
             "that node may have the only copy of history files, as it is not known to share \
              `lake.url` with the one that was asked: if that has a copy of the directory, bring it \
-             up to date; otherwise send this request to the node itself"
+             up to date; otherwise send this request to the node itself. After a start, try \
+             again in 10 seconds; a node that is gone can be removed instead"
         };
         if outlasts { Ok(()) } else { Err(why.to_owned()) }
     }
