@@ -11,6 +11,9 @@ use crate::meta::{MemberState, MetaCommand, MetaState, Placement};
 use crate::services::room::Room;
 pub(crate) use loads::Loads;
 
+/// Above this load, a node gives up replicas. It must not wait for 1, where deletion begins,
+/// because the replicas of a shard differ a little in size.
+const HIGH_LOAD: f64 = 0.95;
 /// A shard is not moved to make room if it is less than this part of the average on its node.
 const RELIEF_MIN: f64 = 0.1;
 
@@ -27,7 +30,7 @@ pub enum Reason {
     Missing,
     /// The shard has too many replicas.
     Extra,
-    /// A node exceeds its share of the disk, and would delete history that another has room for.
+    /// A node is about to delete history that another has room for.
     Space,
     /// Replicas or leaders are unevenly distributed.
     Balance,
@@ -125,8 +128,9 @@ pub fn blocked(state: &MetaState, availability: &NodeAvailability) -> Option<(St
 /// Whether replicas are about to move, or may stand in for those of a member that is down.
 pub fn is_provisional(state: &MetaState, availability: &NodeAvailability) -> bool {
     let may_be_replaced = |member: u64| {
-        !availability.alive.contains(&member)
-            && state.shards_of(member).count() < state.placement.len()
+        let held = state.shards_of(member).count();
+        let is_drained = held == 0 && !state.is_active(member);
+        !availability.alive.contains(&member) && !is_drained && held < state.placement.len()
     };
     // A smaller group has no majority to replace a member with.
     (state.copies() > 2 && state.present().any(|(member, _)| may_be_replaced(member)))
@@ -293,18 +297,18 @@ fn remove_extra(state: &MetaState, availability: &NodeAvailability) -> Option<St
     )
 }
 
-/// Moves the largest replica that fits elsewhere away from a node that exceeds a share of its disk.
+/// Moves the largest replica that fits elsewhere away from a node with a high load.
 fn make_room(
     state: &MetaState,
     availability: &NodeAvailability,
     loads: &Loads<'_>,
 ) -> Option<Step> {
-    eligible_nodes(state, availability).filter(|it| loads.of(*it) > 1.0).find_map(|member| {
+    eligible_nodes(state, availability).filter(|it| loads.of(*it) > HIGH_LOAD).find_map(|member| {
         let relief_min = RELIEF_MIN * loads.of(member) / loads.count(member) as f64;
         let held = movable_shards(state, availability).filter(|it| it.1.replicas.contains(&member));
         let moves = held.filter_map(|(shard, placement)| {
             let relief = Some(loads.of_shard(member, shard)).filter(|it| *it >= relief_min)?;
-            let target = loads.target(shard, &placement.replicas, Reason::Space)?;
+            let target = loads.emptier_than(member, shard)?;
             let to = replaced(placement, member, target);
             Some((relief, step(shard, placement, to, Reason::Space)?))
         });

@@ -199,13 +199,15 @@ impl PeerFiles {
         Ok(())
     }
 
-    /// Fails if `bytes` more would leave too little for the log, which all shards share. A node
-    /// that refuses events may still fetch a little, because a snapshot can free space.
+    /// Fails if `bytes` more would leave too little for the log, which all shards share. It may mean
+    /// that the node refuses events for a while: installing the snapshot frees the old files.
     async fn check_room(&self, shard: ShardId, bytes: u64) -> Result<(), NotFetched> {
         let space = self.space();
         let reserve_bytes = self.thresholds.read_only_below(space.total_bytes);
-        if bytes <= space.free_bytes.saturating_sub(reserve_bytes) || self.local.has_room_for(bytes)
-        {
+        // The free space does not show a quota.
+        let is_ample = self.local.log().obstacle().is_none()
+            && bytes <= space.free_bytes.saturating_sub(reserve_bytes);
+        if is_ample || self.local.has_room_for(bytes) {
             return Ok(());
         }
         self.arriving.lock().remove(&shard);

@@ -12,6 +12,8 @@ const SAFE_LOAD_MAX: f64 = 0.875;
 /// History at its limit hovers around a load of 1, and disks of one size differ a little. A node
 /// must be replaceable all the same.
 const TOLERANCE: f64 = 1.125;
+/// A move for disk space must lower the higher of two loads by this much, or it could be undone.
+const GAIN_MIN: f64 = 0.02;
 
 /// Loads by the placement, so that shards which are still on their way count in full.
 pub struct Loads<'a> {
@@ -57,13 +59,25 @@ impl<'a> Loads<'a> {
             .min_by_key(|member| (self.count(*member), *member))
     }
 
+    /// The node that would be the least full with a shard of `source`, if that is an improvement.
+    pub(super) fn emptier_than(&self, source: u64, shard: usize) -> Option<u64> {
+        let holders = &self.state.placement[shard].replicas;
+        let with_shard = |it| self.placed_on(it).plus(self.size_of(shard));
+        eligible_nodes(self.state, self.nodes)
+            .filter(|it| !holders.contains(it) && self.has_room(*it, shard, Reason::Space))
+            .filter_map(|it| Some((it, with_shard(it).load(self.max_of(it)?))))
+            .filter(|(_, load)| load + GAIN_MIN <= self.of(source))
+            .min_by(|a, b| a.1.total_cmp(&b.1))
+            .map(|(member, _)| member)
+    }
+
     /// Whether a member has room for a shard that moves for this reason.
     pub fn has_room(&self, member: u64, shard: usize, reason: Reason) -> bool {
         let Some(max) = self.max_of(member) else { return true };
         let load_max = match reason {
             Reason::Space => 1.0,
             Reason::Lost => self.among_equals(max, shard, TEMPORARY_LOAD_MAX),
-            Reason::Removed | Reason::Missing => self.among_equals(max, shard, TOLERANCE),
+            Reason::Removed | Reason::Missing => self.among_equals(max, shard, f64::MAX),
             Reason::Drain if self.all_fits_on_active() => self.among_equals(max, shard, TOLERANCE),
             _ => SAFE_LOAD_MAX,
         };

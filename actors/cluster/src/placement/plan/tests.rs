@@ -300,6 +300,7 @@ fn a_node_that_outgrows_its_share_gives_replicas_to_those_with_room() {
     let mut state = bootstrapped(4, 3);
     assert_eq!(settle(&mut state, &with_shares(&[125, 125, 125, 95])), [12; 4]);
     assert_eq!(settle(&mut state, &with_shares(&[500, 500, 500, 95])), [13, 13, 13, 9]);
+    assert_eq!(settle(&mut state, &with_shares(&[500, 500, 500, 91]))[3], 8, "ahead of deletion");
 }
 
 #[test]
@@ -322,6 +323,7 @@ fn a_drain_stops_before_it_costs_much_history() {
     assert_eq!(blocked(&state, &nodes).map(|(step, _)| step.reason), Some(Reason::Drain));
     admit(&mut state, 5);
     assert_eq!(settle(&mut state, &with_shares(&[119; 5]))[3], 0, "it can be replaced");
+    assert!(!is_provisional(&state, &availability([1, 2, 3, 5])), "and then be stopped");
 }
 
 #[test]
