@@ -425,7 +425,10 @@ fn a_small_budget_moves_whole_days_once_it_has_overflowed() {
     assert!(state.is_short_of_keys());
     for hour in 4..=48 {
         state.apply(hour, &encode_tick(BASE_MS + hour as i64 * DAY_MS / 24)).expect("applies");
-        assert_eq!(state.leaving_for_keys().is_some(), hour == 48, "after {hour} hours");
+        // The day's own window leaves as soon as it is rolled up, as with any budget.
+        let grain = [(48, Grain::Minute), (25, Grain::Day)].into_iter().find(|it| hour >= it.0);
+        let leaving = state.leaving_for_keys().map(|leaving| leaving.windows.grain);
+        assert_eq!(leaving, grain.map(|it| it.1), "after {hour} hours");
     }
 }
 
