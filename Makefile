@@ -51,6 +51,10 @@ test: setup fmt dashboard ## Format check, lints with warnings denied, every tes
 # Every command of `make test` names the same packages and features. Cargo compiles shared dependencies once for each set of features that it is asked for.
 ALL = --workspace --locked --features tallymesh-chaos-tests/planted-bugs,tallymesh-node/chaos
 test-binaries lint unit oracle seeds planted flights-year: export RUSTC_WORKSPACE_WRAPPER = $(CURDIR)/ops/lint.sh
+# Huge pages save the compiler about 6 % of its time where Linux gives them only on request.
+ifneq ($(wildcard /sys/kernel/mm/transparent_hugepage),)
+test-binaries lint: export MALLOC_CONF = thp:always,metadata_thp:always
+endif
 
 fmt:
 	cargo fmt --all --check

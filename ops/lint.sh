@@ -9,6 +9,8 @@ rustc=$1
 shift
 # Cargo also asks rustc for its version and targets.
 [[ " $* " == *" --out-dir "* ]] || exec "$rustc" "$@"
+# Unoptimised code is mostly calls, which are quicker if it need not be position-independent.
+[[ $MACHTYPE != x86_64-*-linux-gnu ]] || set -- "$@" -C relocation-model=static
 case " $* " in
   # Benchmarks have no test harness. They are not run from this build.
   *" --cfg test "*) exec clippy-driver "$@" -D warnings -C opt-level=0 ;;
