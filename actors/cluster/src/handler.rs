@@ -19,6 +19,7 @@ use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::raft::peers::no_replica;
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::status::ShardAnswer;
+use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
 
 use crate::Cluster;
@@ -314,6 +315,10 @@ impl Cluster {
             Ask::ForgetProfiles { tenant, people } => {
                 services.profiles.forget(&tenant, &people);
                 messages::to_bytes(())
+            }
+            Ask::StoredSizes { shard } => {
+                let sizes = local.look(self, ShardId(shard), deadline, ShardState::stored_sizes);
+                messages::to_bytes(sizes.await.map_err(|problem| failed(problem.detail))?)
             }
             Ask::Changes { shard, since } => {
                 let changes = local.changes(self, ShardId(shard), since, deadline).await;

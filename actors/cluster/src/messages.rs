@@ -124,6 +124,8 @@ pub enum Ask {
     StoredRows { shard: u16, asked: Box<ShardRowsQuery> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
+    /// Asks a leader for the files that its shard has in the store. Answered by names and sizes.
+    StoredSizes { shard: u16 },
     /// A request about tables. [`super::services::TableRequest`] defines the format of both the
     /// text and the answer.
     Tables { asked: String },

@@ -5,14 +5,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tallymesh_cluster::messages::{self, Ask};
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::{FORMAT_COLUMNS, FORMAT_HISTORY, FORMAT_RAW, FORMAT_REPLAY};
 use tallymesh_protocol::time::Grain;
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::pinned::PinnedWindows;
 use tallymesh_storage::windows::KeptFile;
+use tokio::time::Instant;
 
 use super::ShardRouter;
+use super::scatter::Leader;
 
 impl ShardRouter {
     /// Opens the files that pinned windows need, wherever they are stored. Costs nothing if all
@@ -53,6 +58,29 @@ impl ShardRouter {
     /// Whether every node can read files of raw events that have columns for properties.
     pub fn knows_columns(&self) -> bool {
         self.inner.meta.state().all_read(FORMAT_COLUMNS)
+    }
+
+    /// Name and size in bytes of each file that a shard has in the store, wherever it is led.
+    ///
+    /// # Errors
+    /// Why its leader did not answer. Older builds do not know the question.
+    pub async fn stored_sizes(
+        &self,
+        shard: ShardId,
+        timeout: Duration,
+    ) -> Result<Vec<(String, u64)>, String> {
+        match self.leader(shard).map_err(|problem| problem.detail)? {
+            Leader::There(cluster, member) if cluster.replica(shard).is_none() => {
+                let answer =
+                    cluster.ask(member, Ask::StoredSizes { shard: shard.0 }, timeout).await?;
+                messages::from_bytes(&answer).map_err(|refusal| refusal.detail)
+            }
+            _ => {
+                let sizes =
+                    self.look_here(shard, Instant::now() + timeout, ShardState::stored_sizes);
+                sizes.await.map_err(|problem| problem.detail)
+            }
+        }
     }
 
     /// Deletes raw events that arrived before `before_ms`, on all nodes, because there is no space

@@ -338,6 +338,12 @@ impl ShardState {
         self.windows.history_files().iter().chain(self.windows.raw_files())
     }
 
+    /// Name and size in bytes of each file that has moved to the store.
+    pub fn stored_sizes(&self) -> Vec<(String, u64)> {
+        let stored = self.kept_files().filter(|kept| kept.is_stored());
+        stored.map(|kept| (kept.file.name.clone(), kept.file.bytes)).collect()
+    }
+
     /// The tenants that have ever had events here. Metrics stay known when their keys are removed.
     pub fn known_tenants(&self) -> BTreeSet<&str> {
         self.keys.metrics().iter().map(|metric| metric.tenant.as_str()).collect()

@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
-use tokio::time::Instant;
 
 use super::client::Store;
 use super::fence;
@@ -157,8 +156,7 @@ impl History {
         } else {
             "that node may have the only copy of history files, as it is not known to share \
              `lake.url` with the one that was asked: if that has a copy of the directory, bring it \
-             up to date; otherwise send this request to the node itself. After a start, try \
-             again in 10 seconds; a node that is gone can be removed instead"
+             up to date; otherwise send this request to the node itself, or remove it if it is gone"
         };
         if outlasts { Ok(()) } else { Err(why.to_owned()) }
     }
@@ -176,12 +174,11 @@ impl History {
 }
 
 /// Whether the store is known to have every file that was moved to a store, with the right size.
-/// That takes one listing, and a replica of each shard on this node that has caught up.
+/// That takes one listing, and an answer from every shard.
 async fn has_all_files(store: &Store, router: &ShardRouter) -> Result<bool, String> {
-    let until = Instant::now() + SHARD_TIMEOUT;
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
     for shard in 0..router.shards() {
-        let Ok(files) = router.look_here(ShardId(shard), until, stored_sizes).await else {
+        let Ok(files) = router.stored_sizes(ShardId(shard), SHARD_TIMEOUT).await else {
             return Ok(false);
         };
         sizes.extend(files);
@@ -189,11 +186,6 @@ async fn has_all_files(store: &Store, router: &ShardRouter) -> Result<bool, Stri
     let is_wanted = |_: ShardId, name: &str, bytes: u64| sizes.get(name) == Some(&bytes);
     let found = store.list_where(&is_wanted, sizes.len()).await?;
     Ok(found.values().map(Vec::len).sum::<usize>() == sizes.len())
-}
-
-fn stored_sizes(state: &ShardState) -> Vec<(String, u64)> {
-    let stored = state.kept_files().filter(|kept| kept.is_stored());
-    stored.map(|kept| (kept.file.name.clone(), kept.file.bytes)).collect()
 }
 
 /// Names of some files that the replicas on this node have in the store, old ones and new ones.

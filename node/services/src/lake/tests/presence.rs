@@ -167,7 +167,15 @@ async fn a_node_may_leave_only_once_the_others_see_its_directory() {
 
     let path = store.path().join(nodes[0].router.cluster_id()).join(name(1));
     std::fs::create_dir_all(path.parent().expect("a folder")).expect("creates");
-    std::fs::write(path, "").expect("writes");
+    nodes[0].apply(SHARD, Move::Merge { names: Vec::new(), file: file(&name(1)) }).await;
+    nodes[0].apply(SHARD, Move::Store { name: name(1), class: None }).await;
+    std::fs::write(&path, name(1)).expect("writes");
+    until("a node without that shard finds all files", async || may_leave(&nodes[1]).await.is_ok())
+        .await;
+
+    // With one file missing, only a shared directory will do.
+    nodes[0].apply(SHARD, Move::Merge { names: Vec::new(), file: file(&name(2)) }).await;
+    nodes[0].apply(SHARD, Move::Store { name: name(2), class: None }).await;
     for asked in &nodes {
         let why = may_leave(asked).await.expect_err("nobody has signed the directory");
         assert!(why.contains("the only copy"), "{why}");
