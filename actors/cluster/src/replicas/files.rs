@@ -199,8 +199,8 @@ impl PeerFiles {
         Ok(())
     }
 
-    /// Fails if `bytes` more would leave too little for the log, which all shards share. It may mean
-    /// that the node refuses events for a while: installing the snapshot frees the old files.
+    /// Fails if `bytes` more would leave too little for the log, which all shards share. The node
+    /// may still have to refuse events until the snapshot is installed and frees the old files.
     async fn check_room(&self, shard: ShardId, bytes: u64) -> Result<(), NotFetched> {
         let space = self.space();
         let reserve_bytes = self.thresholds.read_only_below(space.total_bytes);
