@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::log_format::FORMAT_SETTINGS;
 use tallymesh_replica::ShardStatus;
 
@@ -25,8 +25,6 @@ use crate::messages::Failover;
 
 /// How long to wait for a decision of the metadata group.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of steps in a dry run.
-const PLAN_STEPS_MAX: usize = 4_096;
 
 /// A member as this node sees it.
 #[derive(Clone, Debug, PartialEq)]
@@ -334,7 +332,7 @@ impl Cluster {
 
     /// Returns the shard moves that would balance the cluster.
     pub fn plan(&self) -> Vec<Step> {
-        plan::all(MetaState::clone(&self.state()), &self.availability(), PLAN_STEPS_MAX)
+        plan::all(MetaState::clone(&self.state()), &self.availability(), plan::STEPS_MAX)
     }
 
     /// Returns the shard moves that draining a node would cause.
@@ -350,7 +348,7 @@ impl Cluster {
     fn plan_after(&self, command: MetaCommand) -> Result<Vec<Step>, AdminError> {
         let mut state = MetaState::clone(&self.state());
         state.apply(command).map_err(AdminError)?;
-        Ok(plan::all(state, &self.availability(), PLAN_STEPS_MAX))
+        Ok(plan::all(state, &self.availability(), plan::STEPS_MAX))
     }
 
     /// The configured number of copies.
@@ -445,17 +443,16 @@ impl Cluster {
         member: u64,
     ) -> Result<(), AdminError> {
         let waiting = view.shards.iter().filter(|shard| fault_tolerance::may_need(shard, member));
-        let waiting: Vec<String> = waiting.map(|shard| shard.shard.to_string()).collect();
+        let waiting: Vec<u16> = waiting.map(|shard| shard.shard).collect();
         if waiting.is_empty() {
             return Ok(());
         }
         Err(AdminError(format!(
-            "{} shards have no majority at the moment, and may need the data of node {} (shards \
-             {}). If that lasts, bring back the nodes that are down, with their data directories; \
-             if those are lost for good, `tallymesh cluster recover` continues with what is left",
-            waiting.len(),
-            self.name_of(member),
-            waiting.join(", ")
+            "there is no majority at the moment for {}, which may need the data of node {}. If \
+             that lasts, bring back the nodes that are down, with their data directories; if those \
+             are lost for good, `tallymesh cluster recover` continues with what is left",
+            named_shards(&waiting),
+            self.name_of(member)
         )))
     }
 
@@ -534,7 +531,7 @@ impl Cluster {
         let (mut replicas, loads) = (placement.replicas.clone(), plan::Loads::new(&state, &nodes));
         match replicas.iter().position(|member| *member == to) {
             Some(at) => replicas.swap(0, at),
-            None if loads.has_room(to, shard.into(), plan::Reason::Space) => replicas[0] = to,
+            None if loads.has_room(to, shard.into(), plan::Reason::Requested) => replicas[0] = to,
             None => {
                 return Err(AdminError(format!(
                     "node {} has no room for shard {shard} (free space, lake.disk_max or \
@@ -548,7 +545,7 @@ impl Cluster {
             from_generation: placement.generation,
             from: placement.replicas.clone(),
             to: replicas,
-            reason: plan::Reason::Balance,
+            reason: plan::Reason::Requested,
         })
     }
 

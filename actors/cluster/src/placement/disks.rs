@@ -10,6 +10,7 @@ use tallymesh_supervision::Context;
 
 use super::plan::{self, NodeAvailability};
 use crate::Cluster;
+use crate::meta::MetaCommand;
 use crate::services::room::{Capacity, Room, Size};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,6 +79,11 @@ impl Cluster {
         let is_placed = |shard: ShardId| state.shards_of(me).any(|placed| placed == shard.0);
         self.replicas().iter().any(|(shard, _)| !is_placed(*shard))
             || plan::is_provisional(&state, &self.availability())
+    }
+
+    /// Says in words what would be deleted to make room for the moves that follow a command.
+    pub fn shortened_by(&self, command: MetaCommand) -> Vec<String> {
+        plan::shortened_by(command, &self.state(), &self.availability())
     }
 
     /// What `/health` says about replicas that do not fit.

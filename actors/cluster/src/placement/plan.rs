@@ -2,6 +2,7 @@
 //! repeats it until nothing is left to do.
 
 mod loads;
+mod shortened;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,10 @@ use tallymesh_replica::raft::has_quorum;
 use crate::meta::{MemberState, MetaCommand, MetaState, Placement};
 use crate::services::room::Room;
 pub(crate) use loads::Loads;
+pub(crate) use shortened::shortened_by;
 
+/// Maximum number of steps in a dry run.
+pub(crate) const STEPS_MAX: usize = 4_096;
 /// Above this load, a node gives up replicas. It must not wait for 1, where deletion begins,
 /// because the replicas of a shard differ a little in size.
 const HIGH_LOAD: f64 = 0.95;
@@ -34,6 +38,8 @@ pub enum Reason {
     Space,
     /// Replicas or leaders are unevenly distributed.
     Balance,
+    /// An operator has asked for this very move.
+    Requested,
     /// A move cannot finish, so the shard stays where it is.
     Cancel,
 }
@@ -48,6 +54,7 @@ impl Reason {
             Self::Extra => "too many replicas",
             Self::Space => "disk space",
             Self::Balance => "balance",
+            Self::Requested => "requested",
             Self::Cancel => "its move cannot finish",
         }
     }
@@ -104,9 +111,14 @@ pub fn next(state: &MetaState, availability: &NodeAvailability) -> Option<Step> 
 
 /// Returns all steps until nothing is left to do, at most `max`.
 pub fn all(mut state: MetaState, availability: &NodeAvailability, max: usize) -> Vec<Step> {
+    carry_out(&mut state, availability, max)
+}
+
+/// Like [`all`], and leaves the state as it is after these steps.
+fn carry_out(state: &mut MetaState, availability: &NodeAvailability, max: usize) -> Vec<Step> {
     let mut steps = Vec::new();
     while steps.len() < max
-        && let Some(step) = next(&state, availability)
+        && let Some(step) = next(state, availability)
         && state.apply(step.command()).is_ok()
     {
         steps.push(step);
@@ -125,12 +137,15 @@ pub fn blocked(state: &MetaState, availability: &NodeAvailability) -> Option<(St
     (matters && next(state, availability).is_none()).then_some((step, target))
 }
 
-/// Whether replicas are about to move, or may stand in for those of a member that is down.
+/// Whether replicas are about to move, or may stand in for those of a member that is or was down.
 pub fn is_provisional(state: &MetaState, availability: &NodeAvailability) -> bool {
     let may_be_replaced = |member: u64| {
         let held = state.shards_of(member).count();
-        let is_drained = held == 0 && !state.is_active(member);
-        !availability.alive.contains(&member) && !is_drained && held < state.placement.len()
+        if held == 0 && !state.is_active(member) {
+            // A drain moves only what fits, so any more has left while the member was lost.
+            return !Loads::new(state, availability).all_fits_on_active();
+        }
+        !availability.alive.contains(&member) && held < state.placement.len()
     };
     // A smaller group has no majority to replace a member with.
     (state.copies() > 2 && state.present().any(|(member, _)| may_be_replaced(member)))

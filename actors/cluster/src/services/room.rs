@@ -78,6 +78,6 @@ impl Room {
     }
 }
 
-fn ratio(bytes: u64, bytes_max: u64) -> f64 {
+pub(crate) fn ratio(bytes: u64, bytes_max: u64) -> f64 {
     bytes as f64 / bytes_max.max(1) as f64
 }

@@ -4713,6 +4713,11 @@ export interface components {
         Moves: {
             /** @description Whether the steps are only planned. */
             dry_run: boolean;
+            /**
+             * @description What no longer fits after a drain or removal, in words. Its oldest part is deleted for good,
+             *     so check this with `dry_run` first.
+             */
+            shortened: string[];
             /** @description The steps, in order. */
             steps: components["schemas"]["MoveStep"][];
         };

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::settings::{Copies, SettingsChange};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use utoipa::ToSchema;
@@ -188,8 +189,11 @@ async fn change_settings(
     body: Body,
 ) -> Result<Json<SettingsChanged>, HttpProblem> {
     let request: SettingsRequest = json_body(body).await?;
-    let (change, shortened) =
+    let (change, mut shortened) =
         change_of(&app, &request).map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
+    if let Some((cluster, copies)) = app.router.cluster().zip(change.replication) {
+        shortened.extend(cluster.shortened_by(MetaCommand::Set(SettingsChange::copies(copies))));
+    }
     let steps = app
         .router
         .change_settings(&caller.author(), change, request.dry_run)

@@ -75,7 +75,7 @@ impl<'a> Loads<'a> {
     pub fn has_room(&self, member: u64, shard: usize, reason: Reason) -> bool {
         let Some(max) = self.max_of(member) else { return true };
         let load_max = match reason {
-            Reason::Space => 1.0,
+            Reason::Space | Reason::Requested => 1.0,
             Reason::Lost => self.among_equals(max, shard, TEMPORARY_LOAD_MAX),
             Reason::Removed | Reason::Missing => self.among_equals(max, shard, f64::MAX),
             Reason::Drain if self.all_fits_on_active() => self.among_equals(max, shard, TOLERANCE),
@@ -99,18 +99,18 @@ impl<'a> Loads<'a> {
     }
 
     /// Whether the nodes that are not draining have room for all replicas, taken together.
-    fn all_fits_on_active(&self) -> bool {
+    pub(super) fn all_fits_on_active(&self) -> bool {
         let all = self.placed.values().copied().fold(Size::default(), Size::plus);
         eligible_nodes(self.state, self.nodes)
             .try_fold(Size::default(), |sum, member| Some(sum.plus(self.max_of(member)?)))
             .is_none_or(|max| all.load(max) <= TOLERANCE)
     }
 
-    fn max_of(&self, member: u64) -> Option<Size> {
+    pub(super) fn max_of(&self, member: u64) -> Option<Size> {
         self.nodes.room.nodes.get(&member).map(|capacity| capacity.max)
     }
 
-    fn placed_on(&self, member: u64) -> Size {
+    pub(super) fn placed_on(&self, member: u64) -> Size {
         self.placed.get(&member).copied().unwrap_or_default()
     }
 

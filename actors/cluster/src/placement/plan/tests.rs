@@ -358,3 +358,55 @@ fn missing_copies_neither_fill_a_small_node_nor_make_groups_of_two() {
     assert!(state.placement.iter().all(|placement| placement.replicas.len() != 2));
     assert_eq!(blocked(&state, &nodes).map(|(_, target)| target), Some(3));
 }
+
+fn set_state(member: u64, state: MemberState) -> MetaCommand {
+    MetaCommand::SetMemberState { member, state }
+}
+
+#[test]
+fn stopping_a_node_whose_drain_found_no_room_costs_no_history_until_it_is_removed() {
+    let (mut state, all) = (bootstrapped(4, 3), with_shares(&[120; 4]));
+    state.apply(set_state(4, MemberState::Draining)).expect("drains");
+    let three = NodeAvailability { alive: [1, 2, 3].into(), ..all.clone() };
+    let lost = NodeAvailability { lost: [4].into(), ..three.clone() };
+    assert_eq!(settle(&mut state, &lost), [16, 16, 16, 0]);
+    assert!(is_provisional(&state, &three));
+    assert!(is_provisional(&state, &all), "it is back, and its drain has yet to be undone");
+    for nodes in [three, all] {
+        assert_eq!(shortened_by(set_state(4, MemberState::Removed), &state, &nodes).len(), 1);
+    }
+}
+
+#[test]
+fn the_cost_of_a_removal_is_told_before_and_after_the_repair() {
+    let mut state = bootstrapped(4, 3);
+    let three = NodeAvailability { alive: [1, 2, 3].into(), ..with_shares(&[120; 5]) };
+    let remove = || set_state(4, MemberState::Removed);
+    let cost = ["history, by about 25 %, because node n3 would exceed lake.disk_max"];
+    assert_eq!(shortened_by(remove(), &state, &three), cost);
+    follow(&mut state, &NodeAvailability { lost: [4].into(), ..three.clone() });
+    assert_eq!(shortened_by(remove(), &state, &three), cost);
+    admit(&mut state, 5);
+    let replaced = NodeAvailability { alive: [1, 2, 3, 5].into(), ..three };
+    assert_eq!(shortened_by(remove(), &state, &replaced), [""; 0]);
+}
+
+#[test]
+fn the_cost_of_more_copies_is_told_for_each_share_also_while_a_node_is_down() {
+    let mut nodes = NodeAvailability { alive: [1, 2, 3].into(), ..with_shares(&[u64::MAX / 2; 4]) };
+    nodes.room.nodes.values_mut().for_each(|capacity| capacity.max.journeys_bytes = 12);
+    let four = MetaCommand::Set(SettingsChange::copies(Copies::Fixed(4)));
+    assert_eq!(
+        shortened_by(four, &bootstrapped(4, 3), &nodes),
+        ["journey rows, by about 25 %, because node n4 would exceed lake.journeys_max"]
+    );
+}
+
+#[test]
+fn what_fits_or_is_deleted_anyway_is_no_cost() {
+    for (members, share) in [(4, 1_000), (4, 158), (3, 100)] {
+        let nodes = with_shares(&[share; 4]);
+        let remove = set_state(3, MemberState::Removed);
+        assert_eq!(shortened_by(remove, &bootstrapped(members, 3), &nodes), [""; 0], "{share}");
+    }
+}

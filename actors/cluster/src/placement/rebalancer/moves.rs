@@ -55,7 +55,7 @@ impl Moves {
             Reason::Missing | Reason::Lost | Reason::Removed => self.moving.len() < COPIES_AT_ONCE,
             // An operator may be working on a shard that has no leader.
             Reason::Balance => self.moving.is_empty() && self.leaderless.is_empty(),
-            Reason::Drain | Reason::Extra | Reason::Space | Reason::Cancel => {
+            Reason::Drain | Reason::Extra | Reason::Space | Reason::Requested | Reason::Cancel => {
                 self.moving.is_empty()
             }
         };

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
+use tallymesh_cluster::meta::{MemberState, MetaCommand};
 use tallymesh_cluster::placement::plan::Step;
 use tallymesh_cluster::{AdminError, Cluster};
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -75,6 +76,9 @@ pub struct Moves {
     dry_run: bool,
     /// The steps, in order.
     steps: Vec<MoveStep>,
+    /// What no longer fits after a drain or removal, in words. Its oldest part is deleted for good,
+    /// so check this with `dry_run` first.
+    shortened: Vec<String>,
 }
 
 /// A step that moves a shard or some of its replicas.
@@ -114,8 +118,8 @@ pub fn refused(app: &App, AdminError(why): AdminError) -> Problem {
     }
 }
 
-fn moves(app: &App, dry_run: bool, steps: &[Step]) -> Json<Moves> {
-    Json(Moves { dry_run, steps: named(app, steps) })
+fn moves(app: &App, dry_run: bool, steps: &[Step], shortened: Vec<String>) -> Json<Moves> {
+    Json(Moves { dry_run, steps: named(app, steps), shortened })
 }
 
 pub fn named(app: &App, steps: &[Step]) -> Vec<MoveStep> {
@@ -152,7 +156,10 @@ pub async fn drain(
     let request: DrainRequest = json_body(body).await?;
     let cluster = cluster_of(&app)?;
     let member = cluster.member_named(&request.node).map_err(|why| refused(&app, why))?;
+    let mut shortened = Vec::new();
     if !request.undo {
+        let state = MemberState::Draining;
+        shortened = cluster.shortened_by(MetaCommand::SetMemberState { member, state });
         cluster.check_drain(member).map_err(|why| refused(&app, why))?;
         let checked = app.tables.history().check_outlasts(&app.router, member).await;
         checked.map_err(|why| refused(&app, AdminError(why)))?;
@@ -164,7 +171,7 @@ pub async fn drain(
             .map_err(|why| refused(&app, why))?;
     }
     let steps = if request.undo { cluster.plan() } else { cluster.plan_drain(member) };
-    Ok(moves(&app, request.dry_run, &steps))
+    Ok(moves(&app, request.dry_run, &steps, shortened))
 }
 
 /// Move a shard to a node
@@ -191,7 +198,7 @@ pub async fn move_shard(
     };
     let step = step.map_err(|why| refused(&app, why))?;
     let steps = if step.from == step.to { Vec::new() } else { vec![step] };
-    Ok(moves(&app, request.dry_run, &steps))
+    Ok(moves(&app, request.dry_run, &steps, Vec::new()))
 }
 
 /// Get the rebalancing plan
@@ -212,7 +219,7 @@ pub async fn rebalance(
 ) -> Result<Json<Moves>, HttpProblem> {
     let request: RebalanceRequest = json_body(body).await?;
     let cluster = cluster_of(&app)?;
-    Ok(moves(&app, request.dry_run, &cluster.plan()))
+    Ok(moves(&app, request.dry_run, &cluster.plan(), Vec::new()))
 }
 
 /// Remove a node
@@ -237,9 +244,11 @@ pub async fn remove(
     let request: RemoveRequest = json_body(body).await?;
     let cluster = cluster_of(&app)?;
     let member = cluster.member_named(&request.node).map_err(|why| refused(&app, why))?;
+    let state = MemberState::Removed;
+    let shortened = cluster.shortened_by(MetaCommand::SetMemberState { member, state });
     let steps = cluster
         .remove(&caller.author(), member, request.dry_run)
         .await
         .map_err(|why| refused(&app, why))?;
-    Ok(moves(&app, request.dry_run, &steps))
+    Ok(moves(&app, request.dry_run, &steps, shortened))
 }

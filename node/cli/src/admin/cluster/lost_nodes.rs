@@ -8,7 +8,7 @@ use serde_json::json;
 use tallymesh_protocol::hash::named_shards;
 use tokio::time::Instant;
 
-use super::moves::{ask, cluster, show_steps};
+use super::moves::{ask, ask_confirmed, cluster, show_steps};
 use super::view::{Health, ranges};
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, print_json, prompt};
@@ -18,6 +18,8 @@ Removes a drained or permanently lost node and re-creates its replicas on other 
                        is refused if events would be lost. Afterwards, a new node can reuse the \
                        name, but not the old data directory.
 
+If history does not fit on the remaining nodes, its oldest part is deleted, so you are asked first.
+
 Examples:
   Remove a node that will not come back:
     tallymesh cluster remove n3
@@ -26,7 +28,7 @@ Examples:
     tallymesh cluster drain n5
     tallymesh cluster remove n5
 
-  Show what would be copied, and whether the removal would be refused:
+  Show what would be copied or deleted, and whether the removal would be refused:
     tallymesh cluster remove n3 --dry-run";
 
 const RECOVER: &str = "\
@@ -60,6 +62,9 @@ pub struct RemoveArgs {
     /// Show the planned steps without running them
     #[arg(long)]
     dry_run: bool,
+    /// Do not ask for confirmation if history would be deleted to make room
+    #[arg(long, short = 'y', conflicts_with = "dry_run")]
+    yes: bool,
     #[command(flatten)]
     server: ServerArgs,
     #[command(flatten)]
@@ -91,9 +96,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 pub async fn remove(args: RemoveArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
-    let answer =
-        ask(&client, "/v1/cluster/remove", &json!({ "node": args.node, "dry_run": args.dry_run }))
-            .await?;
+    let body = json!({ "node": args.node, "dry_run": args.dry_run });
+    let answer = ask_confirmed(&client, "/v1/cluster/remove", &body, args.yes).await?;
     show_steps(&answer, args.output.format)?;
     if !args.dry_run && args.output.format == Format::Table {
         eprintln!(

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::status::read;
 use super::view::{Cluster, Shard, State};
 use crate::client::{CliError, Client, ServerArgs};
-use crate::output::{Format, OutputArgs, Table, print_json};
+use crate::output::{Format, OutputArgs, Table, confirm, print_json, printable};
 
 const DRAIN: &str = "\
 Examples:
@@ -49,6 +49,9 @@ pub struct DrainArgs {
     /// Let a drained node hold shards again
     #[arg(long, conflicts_with = "dry_run")]
     undo: bool,
+    /// Do not ask for confirmation if history would be deleted to make room
+    #[arg(long, short = 'y', conflicts_with = "dry_run")]
+    yes: bool,
     #[command(flatten)]
     how: How,
 }
@@ -100,6 +103,14 @@ struct Plan {
     steps: Vec<Step>,
 }
 
+impl Plan {
+    /// The nodes that a shard ends up on.
+    fn nodes_of<'a>(&'a self, shard: &'a Shard) -> &'a [String] {
+        let last = self.steps.iter().rfind(|step| step.shard == shard.shard);
+        last.map_or(&shard.desired_replicas, |step| &step.to).as_slice()
+    }
+}
+
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Step {
@@ -117,7 +128,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     let client = Client::new(&args.how.server)?;
     let body = json!({ "node": args.node, "dry_run": args.dry_run, "undo": args.undo });
-    let answer = ask(&client, "/v1/cluster/drain", &body).await?;
+    let answer = ask_confirmed(&client, "/v1/cluster/drain", &body, args.yes).await?;
     show_steps(&answer, args.how.output.format)?;
     if args.dry_run || args.undo || args.how.no_wait {
         return Ok(());
@@ -126,9 +137,8 @@ pub async fn drain(args: DrainArgs) -> Result<(), CliError> {
     // This view is newer than the plan, so it has the moves that began too early to be listed.
     let first = cluster(&client).await?;
     let stay = staying(&first, &plan, &args.node);
-    let sole = first.shards.iter().filter(|shard| shard.desired_replicas.len() == 1);
-    let stuck: Vec<u16> = sole.map(|shard| shard.shard).filter(|it| stay.contains(it)).collect();
-    if !stuck.is_empty() && first.replication == 1 {
+    let stuck = only_on(&first, &plan, &args.node);
+    if !stuck.is_empty() {
         return Err(CliError::Failed(format!(
             "do not stop {}: it has the only copy of {}, and no other node has room. Add a node or \
              disk space, and the drain continues by itself",
@@ -260,6 +270,35 @@ pub async fn ask(client: &Client, path: &str, body: &Value) -> Result<Value, Cli
     client.json(response).await
 }
 
+/// Like [`ask`], but unless `yes` is set, the operator has to confirm a change that costs history.
+pub async fn ask_confirmed(
+    client: &Client,
+    path: &str,
+    body: &Value,
+    yes: bool,
+) -> Result<Value, CliError> {
+    if yes || body["dry_run"] == true {
+        let answer = ask(client, path, body).await?;
+        show_shortened(&answer);
+        return Ok(answer);
+    }
+    let mut dry_run = body.clone();
+    dry_run["dry_run"] = json!(true);
+    if show_shortened(&ask(client, path, &dry_run).await?) {
+        confirm("The oldest data will be deleted for good. To keep it, add a node first.")?;
+    }
+    ask(client, path, body).await
+}
+
+/// Prints what is kept for a shorter time after a change. Returns whether anything is.
+pub fn show_shortened(answer: &Value) -> bool {
+    let lines = answer["shortened"].as_array().map_or(&[][..], Vec::as_slice);
+    for line in lines.iter().filter_map(Value::as_str) {
+        eprintln!("Shorter: {}.", printable(line));
+    }
+    !lines.is_empty()
+}
+
 /// Prints the steps of a plan.
 pub fn show_steps(answer: &Value, format: Format) -> Result<(), CliError> {
     if format == Format::Json {
@@ -288,12 +327,14 @@ fn as_table(plan: &Plan) -> Table {
 
 /// Shards that a node keeps after all steps, because no other node can take them.
 fn staying(cluster: &Cluster, plan: &Plan, name: &str) -> BTreeSet<u16> {
-    let stays = |shard: &&Shard| {
-        // The last step for a shard lists the nodes that it ends up on.
-        let last = plan.steps.iter().rfind(|step| step.shard == shard.shard);
-        last.map_or(&shard.desired_replicas, |step| &step.to).iter().any(|node| node == name)
-    };
+    let stays = |shard: &&Shard| plan.nodes_of(shard).iter().any(|node| node == name);
     cluster.shards.iter().filter(stays).map(|shard| shard.shard).collect()
+}
+
+/// Shards that no other node has a copy of after all steps.
+fn only_on(cluster: &Cluster, plan: &Plan, name: &str) -> Vec<u16> {
+    let alone = cluster.shards.iter().filter(|shard| plan.nodes_of(shard) == [name]);
+    alone.map(|shard| shard.shard).collect()
 }
 
 /// Polls the cluster until `done` reaches `all`, and returns that view. Retries temporary errors.
@@ -391,6 +432,17 @@ mod tests {
         // A shard that is moving away already has no step.
         cluster.shards[3].desired_replicas[0] = "n4".to_owned();
         assert_eq!(staying(&cluster, &leads_only, "n1"), BTreeSet::from([0, 1, 2]));
+    }
+
+    #[test]
+    fn the_only_copy_is_stuck_unless_the_plan_moves_or_copies_it() {
+        let mut cluster = fleet(None, None);
+        for shard in &mut cluster.shards {
+            shard.desired_replicas = vec!["n1".to_owned()];
+        }
+        let steps = json!([{ "shard": 0, "to": ["n2"] }, { "shard": 1, "to": ["n2", "n1", "n3"] }]);
+        let plan: Plan = serde_json::from_value(json!({ "steps": steps })).expect("reads");
+        assert_eq!(only_on(&cluster, &plan, "n1"), [2, 3]);
     }
 
     /// Adds n4, which has no shards, and votes together with n1 and n2.

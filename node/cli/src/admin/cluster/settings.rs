@@ -5,9 +5,9 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::moves::show_steps;
+use super::moves::{show_shortened, show_steps};
 use crate::client::{CliError, Client, ServerArgs};
-use crate::output::{Format, OutputArgs, Table, confirm, print_json, printable};
+use crate::output::{Format, OutputArgs, Table, confirm, print_json};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -24,8 +24,8 @@ Examples:
   Keep counts for longer:
     tallymesh cluster settings retention.minute=3y retention.hour=10y retention.day=10y
 
-A shorter retention deletes data for good, so you are asked first. A table such as retention.metrics \
-is replaced as a whole.";
+A shorter retention deletes data for good, as do more replicas than the disks have room for, so you \
+are asked first. A table such as retention.metrics is replaced as a whole.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -36,7 +36,7 @@ pub struct SettingsArgs {
     /// Show what would be moved or deleted, without changing anything
     #[arg(long, requires = "set")]
     dry_run: bool,
-    /// Do not ask for confirmation when a retention gets shorter
+    /// Do not ask for confirmation if data would be deleted
     #[arg(long, short = 'y', requires = "set", conflicts_with = "dry_run")]
     yes: bool,
     #[command(flatten)]
@@ -73,16 +73,14 @@ pub async fn run(args: SettingsArgs) -> Result<(), CliError> {
         client.json(client.send(request).await?).await
     };
     let mut answer = put(!args.yes, &Value::Null).await?;
-    let shortened = answer["shortened"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let shortened = Vec::from_iter(shortened.map(printable));
-    shortened.iter().for_each(|line| eprintln!("Shorter: {line}."));
+    let shortens = show_shortened(&answer);
     if !args.yes && !args.dry_run {
         let mut version = Value::Null;
         // An older node does not say what gets shorter.
         let is_unknown =
             answer["shortened"].is_null() && set.keys().any(|name| name.starts_with("retention."));
-        if is_unknown || !shortened.is_empty() {
-            confirm("Data that is past its new retention will be deleted for good.")?;
+        if is_unknown || shortens {
+            confirm("The oldest data will be deleted for good.")?;
             version = answer["version"].take();
         }
         answer = put(false, &version).await?;
@@ -91,7 +89,7 @@ pub async fn run(args: SettingsArgs) -> Result<(), CliError> {
         return print_json(&answer);
     }
     // Most settings move no data, so an empty plan is not worth mentioning.
-    let has_nothing_else = args.dry_run && shortened.is_empty();
+    let has_nothing_else = args.dry_run && !shortens;
     if has_nothing_else || answer["steps"].as_array().is_some_and(|steps| !steps.is_empty()) {
         show_steps(&answer, args.output.format)?;
     }
