@@ -265,6 +265,12 @@ impl DiskBudget {
         self.is_over.store(self.over(&shards, 0).is_some(), Ordering::Relaxed);
         self.move_later(&shards);
         let over = self.over_while(&shards, 0, unfreed_bytes);
+        tracing::debug!(
+            history_bytes = bytes_here(&shards),
+            raw_age_ms = router.local().oldest_raw_ms(false).map(|ms| now_ms.saturating_sub(ms)),
+            is_over = over.is_some(),
+            "checked the disk limit"
+        );
         // A node that was started without `lake.url` must not delete what is there either.
         let has_store = self.has_store
             || shards.iter().any(has_stored_files)
@@ -332,7 +338,17 @@ impl DiskBudget {
     fn note_relief(&self, is_expected: bool, now_ms: i64) {
         let mut until_ms = self.raised_until_ms.lock();
         let earlier_ms = until_ms.filter(|until_ms| pause::lasts(*until_ms, RAISED_FOR_MS, now_ms));
-        *until_ms = is_expected.then(|| now_ms.saturating_add(RAISED_FOR_MS)).or(earlier_ms);
+        let next_ms = is_expected.then(|| now_ms.saturating_add(RAISED_FOR_MS)).or(earlier_ms);
+        match (*until_ms, next_ms) {
+            (None, Some(_)) => tracing::info!(
+                factor = TEMPORARY_LOAD_MAX,
+                "replicas are moving or a node is away: lake.disk_max and lake.journeys_max are \
+                 raised while the disk has room"
+            ),
+            (Some(_), None) => tracing::info!("lake.disk_max and lake.journeys_max apply again"),
+            _ => {}
+        }
+        *until_ms = next_ms;
     }
 
     fn in_effect(&self, share: f64, space: Space) -> f64 {
@@ -466,8 +482,7 @@ impl DiskBudget {
             free_bytes: space.free_bytes.saturating_add(unfreed_bytes.unwrap_or(0)),
             ..space
         };
-        let open = shards.iter().filter(|shard| shard.is_open);
-        let here = more_bytes.saturating_add(open.map(|shard| usage_of(shard).1).sum());
+        let here = more_bytes.saturating_add(bytes_here(shards));
         let own_space = self.disk.space(&self.data_dir).ok();
         let exceeds = |bytes: u64, space: Option<Space>| {
             space.is_some_and(|space| {
@@ -522,6 +537,11 @@ fn usage_of(shard: &ShardStatus) -> (u64, u64) {
     let history = &shard.history;
     let raw = history.raw_bytes + history.raw_here.bytes;
     (raw, Size::from(shard).history_bytes)
+}
+
+/// Bytes that history takes on this node.
+fn bytes_here(shards: &[ShardStatus]) -> u64 {
+    shards.iter().filter(|shard| shard.is_open).map(|shard| usage_of(shard).1).sum()
 }
 
 /// Whether raw events are a large enough part of history that deleting them helps: of the history
