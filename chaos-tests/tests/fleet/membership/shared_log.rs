@@ -1,23 +1,19 @@
 //! All shards of a node share one log. Those that are idle or have no majority must not fill it.
 
-use anyhow::{Context, Result, bail, ensure};
-use rand::SeedableRng;
-use rand::distr::{Alphanumeric, SampleString};
-use rand::rngs::StdRng;
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use tallymesh_chaos_tests::fleet::load::{SEND_TIME_MAX, token};
+use tallymesh_chaos_tests::fleet::load::SEND_TIME_MAX;
 use tallymesh_chaos_tests::fleet::node::Node;
-use tallymesh_chaos_tests::fleet::node::http::{Body, Sent, single};
+use tallymesh_chaos_tests::fleet::node::http::{Sent, single};
 use tallymesh_chaos_tests::fleet::{Fleet, all_time};
 
+use super::batches::{BATCH_BYTES, BATCH_EVENTS, acked, batch, name_in, padding};
 use crate::test_cluster::{PATIENCE, options};
 
 /// The smallest `log.max` that a node accepts.
 const LOG_MAX_MIB: usize = 32;
 /// Twice the limit, and a partly used file at each end.
 const LOG_DIR_BYTES_MAX: u64 = (2 * LOG_MAX_MIB as u64 + 2) << 20;
-const BATCH_BYTES: usize = 1 << 20;
-const BATCH_EVENTS: usize = 32;
 /// Batches before the restart, and again after it.
 const BATCHES: usize = 3 * LOG_MAX_MIB;
 
@@ -47,7 +43,7 @@ async fn a_shard_without_a_majority_does_not_fill_the_log_of_the_others() -> Res
     let [node, second, third] = replicas.map(|number| &fleet.nodes[number]);
     let stuck = name_in(&fleet, node, stuck).await?;
     let healthy = name_in(&fleet, node, healthy).await?;
-    let padding = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), BATCH_BYTES);
+    let padding = padding(1);
 
     second.kill().await?;
     third.kill().await?;
@@ -110,44 +106,6 @@ fn choose(fleet: &Fleet, cluster: &Value) -> Option<(u64, u64, [usize; 3])> {
         })?;
         Some((stuck, *healthy, nodes))
     })
-}
-
-/// Finds an event name that goes to this shard, by sending batch 0 of one name after the other.
-async fn name_in(fleet: &Fleet, node: &Node, shard: u64) -> Result<String> {
-    for name in (0..200).map(|number| format!("e{number}")) {
-        let ack = acked(fleet, node, batch(&name, 0, "")).await?;
-        let positions = token::positions(ack["token"].as_str().context("token")?)?;
-        if matches!(positions[..], [(only, _)] if only == shard) {
-            return Ok(name);
-        }
-    }
-    bail!("no name goes to shard {shard}")
-}
-
-/// Events whose ids follow from `name` and `number`. Each has its own part of `padding`.
-fn batch(name: &str, number: usize, padding: &str) -> Body {
-    let each = padding.len() / BATCH_EVENTS;
-    let event = |at: usize| {
-        let (id, pad) = (format!("{name}-{number}-{at}"), &padding[at * each..][..each]);
-        format!(r#"{{"event":"{name}","event_id":"{id}","properties":{{"pad":"{pad}"}}}}"#)
-    };
-    let events: Vec<String> = (0..BATCH_EVENTS).map(event).collect();
-    let bytes = format!("[{}]", events.join(",")).into_bytes();
-    Body { bytes, content_type: "application/json", gzip: false }
-}
-
-/// Sends a batch until it is acked. Elections and slow snapshots pass; a pinned log stays full.
-async fn acked(fleet: &Fleet, node: &Node, body: Body) -> Result<Value> {
-    let mut ack = Value::Null;
-    let sent = fleet.until("a batch is acked", PATIENCE, async || {
-        ack = match fleet.http.send(node, body.clone(), SEND_TIME_MAX).await {
-            Sent::Acked(answer) => answer,
-            Sent::Refused(why) | Sent::Unknown(why) => return Err(why),
-        };
-        Ok(())
-    });
-    sent.await?;
-    Ok(ack)
 }
 
 /// The size of a node's log files, except for those that are deleted meanwhile.
