@@ -1,5 +1,6 @@
 //! Shards that do not fit into a node's share of the disk must not cost the cluster its history.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -64,6 +65,45 @@ async fn nodes_that_stand_in_for_a_lost_one_exceed_their_shares_and_keep_all_eve
         ensure!(!check.is_over, "the share was not raised: {check:?}\n{}", fleet.logs());
     }
     no_event_is_deleted(&fleet, &fleet.nodes[..3]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_that_cost_history_need_confirmation() -> Result<()> {
+    // Four shards exceed this share, but by so little that a drain goes through.
+    let fleet = filled_fleet(options(4)?, &[3.7; 4]).await?;
+    needs_confirmation(&fleet, "settings replication=4").await?;
+    needs_confirmation(&fleet, "drain n4").await?;
+    fleet.nodes[3].kill().await?;
+    needs_confirmation(&fleet, "remove n4").await?;
+    let cluster = fleet.cluster(0).await?;
+    ensure!(cluster["replication"] == 3 && cluster["nodes"][3]["draining"] == false, "{cluster}");
+
+    let removed = fleet.until("n4 is removed", PATIENCE, async || {
+        cluster_command(&fleet, "remove n4 --yes").await.map(drop)
+    });
+    removed.await?;
+    spread_over(&fleet, 3).await
+}
+
+/// Checks that a dry run tells the cost, and that the command is refused without a terminal.
+async fn needs_confirmation(fleet: &Fleet, command: &str) -> Result<()> {
+    let told = fleet.until("a dry run tells the cost", PATIENCE, async || {
+        let said = cluster_command(fleet, &format!("{command} --dry-run")).await?;
+        if said.contains("Shorter: history, by about") { Ok(()) } else { Err(said) }
+    });
+    told.await?;
+    let result = cluster_command(fleet, command).await;
+    ensure!(result.as_ref().is_err_and(|said| said.contains("--yes")), "{command}: {result:?}");
+    Ok(())
+}
+
+/// Runs `tallymesh cluster` against the first node. Returns its stderr, as an error if it fails.
+async fn cluster_command(fleet: &Fleet, words: &str) -> Result<String, String> {
+    let mut command = tokio::process::Command::new(&fleet.options.binary);
+    command.arg("cluster").args(words.split(' ')).args(["--url", &fleet.nodes[0].url("")]);
+    let output = command.stdin(Stdio::null()).output().await.map_err(|error| error.to_string())?;
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    if output.status.success() { Ok(said) } else { Err(said) }
 }
 
 /// Starts the initial members, at least three, and fills each shard with [`SHARD_BYTES`]. `shares`
