@@ -90,7 +90,7 @@ pub trait Disk: Send + Sync + 'static {
     fn exists(&self, path: &Path) -> bool;
     /// The error is an [`crate::Obstacle`] only if the sync has not begun, and so may be repeated.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Free and total bytes of the file system that has `path`.
+    /// Free and total bytes of the file system that has `path`. Fails if it reports no size.
     fn space(&self, path: &Path) -> io::Result<Space>;
 }
 

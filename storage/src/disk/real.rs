@@ -288,6 +288,10 @@ impl Disk for RealDisk {
 
     fn space(&self, path: &Path) -> io::Result<Space> {
         let stat = rustix::fs::statvfs(path)?;
+        // Some FUSE mounts do this, as does a tmpfs without a limit. They must not pass for full.
+        if stat.f_blocks == 0 {
+            return Err(io::Error::other("the file system does not report its size"));
+        }
         Ok(Space {
             free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
             total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),

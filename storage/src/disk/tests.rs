@@ -323,6 +323,12 @@ fn space_is_within_the_disk() {
     });
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn a_file_system_without_a_size_does_not_pass_for_full() {
+    assert!(RealDisk.space(Path::new("/proc")).is_err());
+}
+
 const MODES: [Unsynced; 3] = [Unsynced::Drop, Unsynced::Tear, Unsynced::Zero];
 
 fn sim() -> SimDisk {

@@ -22,6 +22,8 @@ pub struct SpaceGate {
     thresholds: SpaceThresholds,
     watch: Mutex<SpaceWatch>,
     read_only: AtomicBool,
+    /// Whether the last measurement failed, so that this is not logged for every request.
+    has_failed: AtomicBool,
     free_bytes: AtomicU64,
     total_bytes: AtomicU64,
 }
@@ -35,6 +37,7 @@ impl SpaceGate {
             thresholds,
             watch: Mutex::new(SpaceWatch::default()),
             read_only: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
             total_bytes: AtomicU64::new(0),
         }
@@ -43,8 +46,11 @@ impl SpaceGate {
     /// Measures the free disk space. This is one cheap system call and happens for every request,
     /// because a fast writer can fill a small disk in less than a second.
     pub fn measure(&self) {
-        let space = match self.disk.space(&self.dir) {
+        let measured = self.disk.space(&self.dir);
+        let had_failed = self.has_failed.swap(measured.is_err(), Ordering::Relaxed);
+        let space = match measured {
             Ok(space) => space,
+            Err(_) if had_failed => return,
             Err(error) => {
                 tracing::warn!(%error, dir = %self.dir.display(), "cannot measure free disk space");
                 return;
