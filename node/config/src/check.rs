@@ -49,6 +49,12 @@ impl Config {
 
     fn check_lake(&self) -> Result<(), ConfigError> {
         self.lake_tables()?;
+        let shares =
+            [("lake.disk_max", self.lake.disk_max), ("lake.journeys_max", self.lake.journeys_max)];
+        if let Some((key, _)) = shares.into_iter().find(|(_, share)| share.0 <= 0.0) {
+            return invalid(key, "is 0%, which would delete nearly all data; 100% sets no limit");
+        }
+        between("lake.disk_grace", self.lake.disk_grace, Period::ZERO, PERIOD_MAX)?;
         at_least("lake.hot", self.lake.hot.0, LAKE_MEMORY_MIN.0)?;
         at_least("lake.raw", self.lake.raw.0, LAKE_MEMORY_MIN.0)
     }

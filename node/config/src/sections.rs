@@ -103,6 +103,8 @@ pub struct Lake {
     pub disk_max: Share,
     /// Share of a node's disk that journey rows may use, in addition.
     pub journeys_max: Share,
+    /// How long a node that starts far above one of these shares only warns, if its disk has room.
+    pub disk_grace: Period,
     /// Storage classes in a bucket, by the age of the data in a file.
     pub storage_class: BTreeMap<Period, String>,
     /// Tables in an open format, for other programs, that are kept up to date even if no program
@@ -120,6 +122,7 @@ impl Default for Lake {
             warm: four_gib,
             disk_max: Share(0.5),
             journeys_max: Share(0.2),
+            disk_grace: Period::days(1),
             storage_class: BTreeMap::new(),
             tables: Vec::new(),
         }

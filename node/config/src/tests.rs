@@ -112,6 +112,8 @@ fn what_is_not_toml_is_a_string_and_what_must_be_text_stays_text() {
 #[test]
 fn impossible_values_are_refused_with_the_key_and_the_way_out() {
     for (assignment, key, hint) in [
+        ("lake.disk_max=0%", "lake.disk_max", "100% sets no limit"),
+        ("lake.journeys_max=0%", "lake.journeys_max", "100% sets no limit"),
         ("cluster.shards=0", "cluster.shards", "1 to 1024"),
         ("cluster.shards=24", "cluster.shards", "choose 16 or 32"),
         ("cluster.replication=3", "cluster.replication", "founded by 1 nodes"),

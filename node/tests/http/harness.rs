@@ -12,7 +12,7 @@ use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::Value;
 use tallymesh_node::boot::{BootError, Machine, RunningNode};
 use tallymesh_node::config::Config;
-use tallymesh_node::config::units::ByteSize;
+use tallymesh_node::config::units::{ByteSize, Period};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::clock::{Clock, SystemClock};
 use tallymesh_storage::disk::{Disk, DiskFile, ReadAt, RealDisk, Space};
@@ -42,6 +42,8 @@ pub fn small_config(dir: &Path) -> Config {
     config.dedup.memory = ByteSize::mib(16);
     // The disk of a test machine may be fuller than that of a server.
     config.disk.readonly_below = ByteSize::mib(1);
+    // Tests lower the shares at a restart to have history deleted.
+    config.lake.disk_grace = Period::ZERO;
     config
 }
 

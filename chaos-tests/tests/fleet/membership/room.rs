@@ -118,6 +118,7 @@ async fn filled_fleet(mut options: FleetOptions, shares: &[f64]) -> Result<Fleet
     options.settings.extend([
         // Each name has to stay in its shard.
         "hot_events.automatic=false".to_owned(),
+        "lake.disk_grace=0s".to_owned(),
         "logs.format=json".to_owned(),
         "logs.level=info,tallymesh_node_services::lake::disk_budget=debug".to_owned(),
     ]);

@@ -16,6 +16,7 @@
 //!
 //! Journey rows never leave the node, and have a share of their own (`lake.journeys_max`).
 
+mod leeway;
 mod store_disk;
 #[cfg(test)]
 mod tests;
@@ -27,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
-use tallymesh_cluster::services::room::{Size, TEMPORARY_LOAD_MAX};
+use tallymesh_cluster::services::room::Size;
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
@@ -38,17 +39,12 @@ use tallymesh_storage::space::SpaceThresholds;
 use super::tables;
 use crate::config::Config;
 use crate::node::pause;
+use leeway::Grace;
 pub(super) use store_disk::has_evicted;
 use store_disk::{Shortage, status_after_eviction, stored_bytes};
 
 /// How often to check the disk.
 const CHECK_EVERY_MS: i64 = 60_000;
-/// Shares stay raised for this long after replicas were last expected to leave. That bridges pauses
-/// between moves, as while a node that has returned deletes its old replicas.
-const RAISED_FOR_MS: i64 = 15 * MINUTE_MS;
-/// Shares are not raised while less than 1/N of the disk is free, where N is this value. Together
-/// they could exceed the disk.
-const RAISED_FREE_MIN: u64 = 10;
 /// Windows newer than this are never deleted.
 const KEPT_MIN_MS: i64 = DAY_MS;
 /// Raw events newer than this are never deleted. A whole day of them may not fit on the disk.
@@ -97,6 +93,9 @@ pub struct DiskBudget {
     rows_evicted_ms: AtomicI64,
     /// Set while the shares of this node's disk are raised, in UTC milliseconds.
     raised_until_ms: Mutex<Option<i64>>,
+    /// The grace after a start, for history and for journey rows.
+    grace: Mutex<Grace>,
+    rows_grace: Mutex<Grace>,
     thresholds: SpaceThresholds,
     next_ms: AtomicI64,
     /// Whether history exceeded its share at the last check.
@@ -131,6 +130,8 @@ impl DiskBudget {
             journeys_share: config.lake.journeys_max.0,
             rows_evicted_ms: AtomicI64::new(i64::MIN),
             raised_until_ms: Mutex::default(),
+            grace: Mutex::new(Grace::new("lake.disk_max", config.lake.disk_grace)),
+            rows_grace: Mutex::new(Grace::new("lake.journeys_max", config.lake.disk_grace)),
             thresholds,
             next_ms,
             is_over: AtomicBool::new(false),
@@ -149,6 +150,9 @@ impl DiskBudget {
     }
 
     pub fn warning(&self) -> Option<String> {
+        if let Some(warning) = self.grace.lock().warning() {
+            return Some(warning);
+        }
         self.is_over.load(Ordering::Relaxed).then(|| {
             let advice = if self.is_exhausted.load(Ordering::Relaxed) {
                 "nothing is left to delete, since counts by day and the latest minutes and hours \
@@ -163,6 +167,9 @@ impl DiskBudget {
     }
 
     pub fn rows_warning(&self) -> Option<String> {
+        if let Some(warning) = self.rows_grace.lock().warning() {
+            return Some(warning);
+        }
         let before_ms = self.rows_evicted_ms.load(Ordering::Relaxed);
         (before_ms > i64::MIN).then(|| {
             format!(
@@ -258,7 +265,8 @@ impl DiskBudget {
         if needs_room && self.drop_tables(router).await {
             return;
         }
-        let shards = router.status();
+        let (is_ready, shards) = (router.is_ready(), router.status());
+        self.note_sizes(is_ready, &shards, now_ms);
         if self.drop_journey_rows(router, &shards, unfreed_bytes.is_none(), now_ms).await {
             return;
         }
@@ -298,7 +306,9 @@ impl DiskBudget {
         // A replica that lags, or has no room to write the last step to its log, still counts what
         // has been deleted, and would ask for more and more.
         let Some(shards) = status_after_eviction(router) else { return };
-        if self.over_while(&shards, 0, unfreed_bytes) != Some(over) {
+        if self.over_while(&shards, 0, unfreed_bytes) != Some(over)
+            || self.grace.lock().puts_off_deletion()
+        {
             return;
         }
         if has_much_raw(&shards, with_stored)
@@ -334,32 +344,6 @@ impl DiskBudget {
         }
     }
 
-    /// Raises the shares while replicas are expected to leave: what is deleted never returns.
-    fn note_relief(&self, is_expected: bool, now_ms: i64) {
-        let mut until_ms = self.raised_until_ms.lock();
-        let earlier_ms = until_ms.filter(|until_ms| pause::lasts(*until_ms, RAISED_FOR_MS, now_ms));
-        let next_ms = is_expected.then(|| now_ms.saturating_add(RAISED_FOR_MS)).or(earlier_ms);
-        match (*until_ms, next_ms) {
-            (None, Some(_)) => tracing::info!(
-                factor = TEMPORARY_LOAD_MAX,
-                "replicas are moving or a node is away: lake.disk_max and lake.journeys_max are \
-                 raised while the disk has room"
-            ),
-            (Some(_), None) => tracing::info!("lake.disk_max and lake.journeys_max apply again"),
-            _ => {}
-        }
-        *until_ms = next_ms;
-    }
-
-    fn in_effect(&self, share: f64, space: Space) -> f64 {
-        let has_room = space.free_bytes >= space.total_bytes / RAISED_FREE_MIN;
-        if has_room && self.raised_until_ms.lock().is_some() {
-            share * TEMPORARY_LOAD_MAX
-        } else {
-            share
-        }
-    }
-
     /// Deletes the oldest days of journey rows if they take too much. Returns whether it did.
     async fn drop_journey_rows(
         &self,
@@ -389,6 +373,9 @@ impl DiskBudget {
         let Some(before_ms) = before_ms.filter(|before_ms| Some(*before_ms) > oldest_ms) else {
             return false;
         };
+        if self.rows_grace.lock().puts_off_deletion() {
+            return false;
+        }
         let told = router.tell_about_rows(Message::Evict { before_ms }).await;
         match &told {
             Ok(()) => {

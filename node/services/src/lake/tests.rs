@@ -43,7 +43,7 @@ use tokio::time::Instant;
 use super::maintenance::Task;
 use super::{History, StoreListing, led};
 use crate::config::Config;
-use crate::config::units::{ByteSize, Share};
+use crate::config::units::{ByteSize, Period, Share};
 use crate::node::machine::{Machine, node_options};
 
 /// Time limit for every wait. Generous enough for a busy machine.
@@ -135,7 +135,7 @@ impl Node {
 
     /// The service as a new process has it, with no share of any disk.
     pub fn reopen(&self, url: &Path) -> Arc<History> {
-        let mut config = Config::default();
+        let mut config = without_grace();
         (config.lake.url, config.lake.disk_max) = (url.display().to_string(), Share(0.0));
         History::open(&config, self.dir.path(), Arc::new(RealDisk), &self.router).expect("opens")
     }
@@ -306,4 +306,11 @@ fn member(at: usize, peers: &[String]) -> ClusterOptions {
         bulk_bytes_per_second: 1 << 20,
         disk: Default::default(),
     }
+}
+
+/// Settings under which the very first check of the disk may delete.
+fn without_grace() -> Config {
+    let mut config = Config::default();
+    config.lake.disk_grace = Period::ZERO;
+    config
 }

@@ -106,6 +106,30 @@ async fn raw_events_in_a_directory_go_before_minutes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_mistyped_share_costs_nothing_until_the_grace_is_over() {
+    let clock = ForwardClock::new();
+    let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(1 << 39)) });
+    let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.status, 200);
+    for url in [String::new(), node.dir().join("lake").display().to_string()] {
+        node.stop().await;
+        clock.advance(2 * MINUTE_MS);
+        node.config.lake.disk_grace = Period::minutes(1);
+        node.restart_with(|config| (config.lake.disk_max, config.lake.url) = (Share(1e-9), url))
+            .await;
+        in_time("a warning", async {
+            while !warnings(&node).await.contains("restart with lake.disk_max above 1%") {
+                pause().await;
+            }
+        })
+        .await;
+        assert!(!warnings(&node).await.contains("raw events from before"));
+    }
+    clock.advance(2 * MINUTE_MS);
+    node.until("tallymesh_shard_evicted_events_total", |events| events > 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_small_disk_costs_nothing_that_a_large_store_has() {
     let clock = ForwardClock::new();
     let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(1 << 39)) });

@@ -130,3 +130,33 @@ fn the_share_is_raised_until_a_while_after_replicas_were_expected_to_leave() {
     assert!(budget.in_effect(0.5, Space { free_bytes: 99, total_bytes: 1_000 }) <= 0.5);
     assert_eq!(over(false, 17), [true, true]);
 }
+
+/// Whether deletion is put off at each check, on a disk of 1,000 bytes with the default settings.
+/// A check is its hour, whether the node is ready, and the bytes of history.
+fn put_off<const N: usize>(used_bytes: usize, checks: [(i64, bool, u64); N]) -> [bool; N] {
+    let disk = SimDisk::new();
+    disk.create_dir_all(Path::new("/data")).expect("a folder");
+    let mut file = disk.create(Path::new("/data/all")).expect("creates");
+    file.append(&vec![7; used_bytes]).expect("writes");
+    disk.set_capacity(Some(1_000));
+    let budget = DiskBudget::new(&Config::default(), Path::new("/data"), Arc::new(disk));
+    checks.map(|(hour, is_ready, window_bytes)| {
+        let shards = [ShardStatus { is_open: true, window_bytes, ..ShardStatus::default() }];
+        budget.note_sizes(is_ready, &shards, hour * HOUR_MS);
+        let is_put_off = budget.grace.lock().puts_off_deletion();
+        assert_eq!(budget.warning().is_some(), is_put_off);
+        is_put_off
+    })
+}
+
+#[test]
+fn a_start_with_far_too_much_history_has_a_day_of_grace() {
+    let checks = [(0, false, 0), (1, true, 600), (24, true, 700), (25, true, 700), (26, true, 700)];
+    assert_eq!(put_off(700, checks), [false, true, true, false, false]);
+}
+
+#[test]
+fn there_is_no_grace_for_growth_or_on_a_full_disk() {
+    assert_eq!(put_off(700, [(0, true, 540), (1, true, 700)]), [false, false]);
+    assert_eq!(put_off(901, [(0, true, 700)]), [false]);
+}

@@ -9,7 +9,7 @@ use tallymesh_protocol::retention::{FOREVER, OwnRetention, OwnTimes};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::disk::RealDisk;
 
-use super::{NEW_YEAR_MS, Node, file};
+use super::{NEW_YEAR_MS, Node, file, without_grace};
 use crate::config::Config;
 use crate::config::units::Share;
 use crate::lake::disk_budget::DiskBudget;
@@ -23,7 +23,7 @@ async fn without_a_store_no_more_is_deleted_until_the_last_step_has_been_carried
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
     node.send_saved(0).await;
-    let mut config = Config::default();
+    let mut config = without_grace();
     config.lake.disk_max = Share(0.0);
     let budget = DiskBudget::new(&config, node.dir.path(), Arc::new(RealDisk));
     let evicted_after = async |hours: i64| {

@@ -99,7 +99,7 @@ async fn no_history_goes_for_the_bytes_of_a_replica_that_has_stopped() {
     let deletes = async |share_bytes: u64| {
         let disk = SimDisk::new();
         disk.set_capacity(Some(2 * share_bytes));
-        let budget = DiskBudget::new(&Config::default(), node.dir.path(), Arc::new(disk));
+        let budget = DiskBudget::new(&without_grace(), node.dir.path(), Arc::new(disk));
         budget.enforce(router, async { false }, node.now_ms() + DAY_MS).await;
         assert!(budget.warning().is_some(), "together they take too much");
         node.has_evicted()

@@ -57,7 +57,7 @@ async fn history_moves_without_waiting_for_metadata_that_has_no_majority() {
     assert_eq!(columns::agree(router, &late).now_or_never(), Some(false), "waits for a column");
     Box::pin(node.store_events(1..2)).await;
 
-    let mut config = Config::default();
+    let mut config = without_grace();
     (config.lake.url, config.lake.disk_max) = (store.path().display().to_string(), Share(0.0));
     let budget = DiskBudget::new(&config, node.dir.path(), Arc::new(RealDisk));
     until("history moves sooner, since it cannot be deleted", async || {

@@ -1,6 +1,8 @@
 //! Journeys from the rows that shards store: without raw events, after they have expired, and when
 //! rows are switched on later, are deleted, or find no room.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 use tallymesh_node::backup::record;
 use tallymesh_node::backup::rounds::Rounds;
@@ -16,7 +18,7 @@ use tallymesh_storage::shard::ShardState;
 
 use super::{people, send};
 use crate::http::backups::{at, back_up, bring};
-use crate::http::harness::{ForwardClock, TestNode, answer, in_time, pause};
+use crate::http::harness::{ForwardClock, TestNode, TightDisk, answer, in_time, pause};
 
 const ROWS: &str = "tallymesh_shard_journey_rows";
 const WAITING: &str = "tallymesh_shard_journey_rows_waiting";
@@ -64,7 +66,7 @@ async fn delivered(node: &TestNode, rows: f64) {
     node.until(WAITING, |waiting| waiting == 0.0).await;
 }
 
-async fn on_forward_clock(change: fn(&mut Config)) -> (TestNode, std::sync::Arc<ForwardClock>) {
+async fn on_forward_clock(change: fn(&mut Config)) -> (TestNode, Arc<ForwardClock>) {
     let clock = ForwardClock::new();
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let configure = |config: &mut Config| {
@@ -191,6 +193,25 @@ async fn the_oldest_rows_go_when_there_is_no_room_and_raw_events_stand_in() {
     assert!(warnings.contains("journey rows before"), "{warnings}");
     let (by_step, receipt) = funnel(&node, "30d").await;
     assert_eq!((by_step, &receipt["sources"]), (vec![60, 40, 20], &json!(["rows", "raw"])));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistyped_share_costs_no_rows_during_the_grace() {
+    let clock = ForwardClock::new();
+    let disk = Arc::new(TightDisk { free_bytes: Arc::new((1_u64 << 39).into()) });
+    let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, prompt).await;
+    visit(&node, "old", clock.wall_ms() - 20 * DAY_MS).await;
+    delivered(&node, VISIT_EVENTS).await;
+    node.save().await;
+    node.config.lake.disk_grace = Period::days(1);
+    node.restart_with(|config| config.lake.journeys_max = Share(1e-12)).await;
+    in_time("a warning", async {
+        while !node.get("/health").await.body.to_string().contains("lake.journeys_max above 1%") {
+            pause().await;
+        }
+    })
+    .await;
+    assert_eq!(node.metric(ROWS).await, VISIT_EVENTS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
