@@ -15,7 +15,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-pub use client::{BulkClient, BulkError, Progress};
+pub use client::{BulkClient, BulkError, Download, Progress};
 pub use rate_limiter::RateLimiter;
 pub use server::{BulkServer, BulkSource};
 

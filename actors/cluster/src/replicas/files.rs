@@ -20,7 +20,7 @@ use tallymesh_replica::raft::peers::{NotFetched, SnapshotFetch};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::{Disk, Space};
-use tallymesh_storage::files::{FileRef, ShardFiles};
+use tallymesh_storage::files::{ArrivingFile, FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::space::SpaceThresholds;
 use tokio::sync::OwnedMutexGuard;
@@ -169,45 +169,51 @@ impl PeerFiles {
         let address = address.ok_or("the node that sent the snapshot is not connected")?;
         // The lists come first, because they name most of the other files.
         let theirs = manifest.clone();
-        let lists = look(&lock, &files, move |files| {
+        let lists = with_files(&lock, &files, move |files| {
             // Only whole files of an earlier attempt are reused.
             files.remove_arriving()?;
             Ok(files.expect_also(ShardState::lists_of(files, &theirs)?))
         });
         self.fetch_each((from, &address), &lock, &files, lists.await?).await?;
         let is_unverified = self.unverified.lock().remove(&lock.shard);
-        let missing = look(&lock, &files, move |files| {
+        let missing = with_files(&lock, &files, move |files| {
             let named = ShardState::files_of(files, &manifest)?;
             if is_unverified { files.expect_whole(named) } else { files.expect(named) }
         });
         let missing = missing.await?;
-        self.reserve(lock.shard, missing.iter().map(|file| file.bytes).sum()).await?;
+        self.reserve(&lock, missing.iter().map(|file| file.bytes).sum()).await?;
         self.fetch_each((from, &address), &lock, &files, missing).await
     }
 
     /// Sets room aside for a snapshot, until its [`DirectoryLock`] is dropped. Old files stay until
     /// the new ones are installed, so snapshots that would nearly fill the disk take turns.
-    async fn reserve(&self, shard: ShardId, total_bytes: u64) -> Result<(), NotFetched> {
-        let Space { free_bytes, total_bytes: disk_bytes } = self.space();
+    async fn reserve(&self, lock: &Arc<DirectoryLock>, total_bytes: u64) -> Result<(), NotFetched> {
+        let (this, shard) = (self.clone(), lock.shard);
+        let Space { free_bytes, total_bytes: disk_bytes } =
+            on_disk(lock, move || this.space()).await?;
         let spare_bytes = free_bytes.saturating_sub(self.thresholds.nearly_full_below(disk_bytes));
         if !take_turn(&mut self.arriving.lock(), shard, total_bytes, spare_bytes) {
             tokio::time::sleep(REFUSAL_DELAY).await;
             return Err("the disk has no room until other snapshots have arrived".into());
         }
-        self.check_room(shard, total_bytes).await?;
+        self.check_room(lock, total_bytes).await?;
         self.refused.lock().remove(&shard);
         Ok(())
     }
 
     /// Fails if `bytes` more would leave too little for the log, which all shards share. The node
     /// may still have to refuse events until the snapshot is installed and frees the old files.
-    async fn check_room(&self, shard: ShardId, bytes: u64) -> Result<(), NotFetched> {
-        let space = self.space();
-        let reserve_bytes = self.thresholds.read_only_below(space.total_bytes);
-        // The free space does not show a quota.
-        let is_ample = self.local.log().obstacle().is_none()
-            && bytes <= space.free_bytes.saturating_sub(reserve_bytes);
-        if is_ample || self.local.has_room_for(bytes) {
+    async fn check_room(&self, lock: &Arc<DirectoryLock>, bytes: u64) -> Result<(), NotFetched> {
+        let (this, shard) = (self.clone(), lock.shard);
+        let has_room = move || {
+            let space = this.space();
+            let reserve_bytes = this.thresholds.read_only_below(space.total_bytes);
+            // The free space does not show a quota.
+            let is_ample = this.local.log().obstacle().is_none()
+                && bytes <= space.free_bytes.saturating_sub(reserve_bytes);
+            is_ample || this.local.has_room_for(bytes)
+        };
+        if on_disk(lock, has_room).await? {
             return Ok(());
         }
         self.arriving.lock().remove(&shard);
@@ -241,7 +247,7 @@ impl PeerFiles {
         for file in missing {
             let bytes = file.bytes;
             // The disk may have filled up since the transfer began.
-            self.check_room(shard, bytes).await?;
+            self.check_room(lock, bytes).await?;
             let before = SnapshotProgress { done_bytes, total_bytes };
             self.fetch((from, address), lock, files, file, before).await?;
             done_bytes += bytes;
@@ -259,16 +265,29 @@ impl PeerFiles {
     ) -> Result<(), NotFetched> {
         let shard = lock.shard;
         let name = file.name.clone();
-        let mut arriving = files.arrive(file).map_err(|e| e.to_string())?;
+        let mut arriving = with_files(lock, files, move |files| files.arrive(file)).await?;
         for tries in 1.. {
             let offset = arriving.bytes();
-            let sink = |block: Bytes, progress: tallymesh_peer::bulk::Progress| {
-                let done_bytes = before.done_bytes + progress.done_bytes;
-                self.arriving.lock().insert(shard, SnapshotProgress { done_bytes, ..before });
-                arriving.append(&block)
+            let opened = self.peers.bulk().open((node, address), (shard, &name), offset).await;
+            let fetched = match opened {
+                Ok(mut download) => loop {
+                    let block = match download.next_block().await {
+                        Ok(Some(block)) => block,
+                        Ok(None) => break Ok(()),
+                        Err(error) => break Err(error),
+                    };
+                    let (written, returned) = append(lock, arriving, block).await?;
+                    arriving = returned;
+                    if let Err(error) = written {
+                        break Err(BulkError::Io(error));
+                    }
+                    let done_bytes = before.done_bytes + arriving.bytes();
+                    self.arriving.lock().insert(shard, SnapshotProgress { done_bytes, ..before });
+                },
+                Err(error) => Err(error),
             };
-            match self.peers.bulk().fetch((node, address), (shard, &name), offset, sink).await {
-                Ok(_) => break,
+            match fetched {
+                Ok(()) => break,
                 Err(error @ (BulkError::NotFound(_) | BulkError::OtherNode { .. })) => {
                     return Err(error.to_string().into());
                 }
@@ -277,12 +296,7 @@ impl PeerFiles {
                 Err(_) => tokio::time::sleep(TRY_AGAIN_AFTER).await,
             }
         }
-        let lock = lock.clone();
-        let finish = move || {
-            let _lock = lock;
-            arriving.finish()
-        };
-        tokio::task::spawn_blocking(finish).await.map_err(|e| e.to_string())?.map_err(|error| match error {
+        on_disk(lock, move || arriving.finish()).await?.map_err(|error| match error {
             StorageError::Damaged { .. } => {
                 tracing::error!(
                     %shard, from = %node, %error, "the sender's copy of a snapshot file is damaged"
@@ -311,18 +325,37 @@ fn take_turn(
     may_begin
 }
 
-/// Finds out which files are missing, on a thread that may wait for the disk.
-async fn look(
+/// Runs `work` on a thread that may wait for the disk. On an async worker, one write to a
+/// disk that hangs can silence the whole node.
+async fn on_disk<T: Send + 'static>(
+    lock: &Arc<DirectoryLock>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let lock = lock.clone();
+    let done = tokio::task::spawn_blocking(move || {
+        let _lock = lock;
+        work()
+    });
+    done.await.map_err(|e| e.to_string())
+}
+
+/// Like [`on_disk`], for work on the files of a shard.
+async fn with_files<T: Send + 'static>(
     lock: &Arc<DirectoryLock>,
     files: &ShardFiles,
-    missing: impl FnOnce(&ShardFiles) -> Result<Vec<FileRef>, StorageError> + Send + 'static,
-) -> Result<Vec<FileRef>, String> {
-    let (lock, files) = (lock.clone(), files.clone());
-    let looked = tokio::task::spawn_blocking(move || {
-        let _lock = lock;
-        missing(&files)
-    });
-    looked.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+    work: impl FnOnce(&ShardFiles) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, String> {
+    let files = files.clone();
+    on_disk(lock, move || work(&files)).await?.map_err(|e| e.to_string())
+}
+
+/// Returns the file even if the write fails, so that the transfer can resume.
+async fn append(
+    lock: &Arc<DirectoryLock>,
+    mut file: ArrivingFile,
+    block: Bytes,
+) -> Result<(io::Result<()>, ArrivingFile), String> {
+    on_disk(lock, move || (file.append(&block), file)).await
 }
 
 impl SnapshotFetch for PeerFiles {
@@ -363,6 +396,28 @@ mod tests {
             [begins(0, 60), begins(1, 50), begins(2, 40), begins(3, 1)],
             [true, false, true, false]
         );
+    }
+
+    #[tokio::test]
+    async fn a_write_to_a_disk_that_hangs_does_not_block_the_worker() {
+        let disk = SimDisk::new();
+        let files = ShardFiles::open(Arc::new(disk.clone()), "/shards/0").expect("opens");
+        let file = FileRef { name: "keys-1".to_owned(), bytes: 1, crc32: 0 };
+        let file = files.arrive(file).expect("begins");
+        let (arriving, ended) = Default::default();
+        let lock = Arc::new(DirectoryLock { _held: None, shard: ShardId(0), arriving, ended });
+
+        disk.hang();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let watchdog = std::thread::spawn(move || {
+            let _ = released.recv_timeout(Duration::from_secs(30));
+            disk.go_on();
+        });
+        let mut write = Box::pin(append(&lock, file, Bytes::from_static(b"x")));
+        assert!(write.as_mut().now_or_never().is_none(), "the worker waited for the disk");
+        drop(release);
+        assert_eq!(write.await.expect("runs").1.bytes(), 1);
+        watchdog.join().expect("ends");
     }
 
     #[test]

@@ -69,6 +69,23 @@ impl BulkClient {
         offset: u64,
         mut sink: impl FnMut(Bytes, Progress) -> io::Result<()> + Send,
     ) -> Result<Progress, BulkError> {
+        let mut download = self.open((node, address), (shard, name), offset).await?;
+        while let Some(block) = download.next_block().await? {
+            sink(block, download.progress)?;
+        }
+        Ok(download.progress)
+    }
+
+    /// Like [`Self::fetch`], for a caller that has to wait between blocks.
+    ///
+    /// # Errors
+    /// Returns errors from the connection or the peer.
+    pub async fn open(
+        &self,
+        (node, address): (NodeId, &str),
+        (shard, name): (ShardId, &str),
+        offset: u64,
+    ) -> Result<Download, BulkError> {
         let me = self.me.read().clone();
         let (mut stream, negotiated) = dial(address, &self.credentials, &me, Purpose::Bulk).await?;
         if negotiated.peer.node != node {
@@ -91,20 +108,36 @@ impl BulkClient {
             STATUS_NOT_FOUND => return Err(BulkError::NotFound(name.to_owned())),
             _ => return Err(BulkError::Failed(name.to_owned())),
         }
-        let mut progress =
+        let progress =
             Progress { done_bytes: offset, total_bytes: in_time(stream.read_u64_le()).await? };
-        while let Some(block) = next_block(&mut stream, name, progress).await? {
-            progress.done_bytes += block.len() as u64;
-            sink(block, progress)?;
-        }
-        if progress.done_bytes != progress.total_bytes {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-        }
-        Ok(progress)
+        Ok(Download { stream, name: name.to_owned(), progress })
     }
 }
 
-async fn next_block(
+/// A file that a peer is sending.
+pub struct Download {
+    stream: Box<dyn Stream>,
+    name: String,
+    progress: Progress,
+}
+
+impl Download {
+    /// Returns the next block once its checksum has been verified, or `None` at the end.
+    ///
+    /// # Errors
+    /// The connection fails, a block is damaged, or the file ends early.
+    pub async fn next_block(&mut self) -> Result<Option<Bytes>, BulkError> {
+        let block = read_block(&mut self.stream, &self.name, self.progress).await?;
+        match &block {
+            Some(block) => self.progress.done_bytes += block.len() as u64,
+            None if self.progress.done_bytes == self.progress.total_bytes => {}
+            None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+        }
+        Ok(block)
+    }
+}
+
+async fn read_block(
     stream: &mut Box<dyn Stream>,
     name: &str,
     progress: Progress,
