@@ -89,6 +89,8 @@ pub struct NodeAvailability {
     pub alive: BTreeSet<u64>,
     /// Nodes that have been away for so long that their replicas are moved.
     pub lost: BTreeSet<u64>,
+    /// Nodes that have been silent or unable to write for a while. They get no new replicas.
+    pub stalled: BTreeSet<u64>,
     /// Shards that are being moved, or have no leader to move them. They are left alone.
     pub busy: BTreeSet<u16>,
     pub room: Room,
@@ -203,7 +205,7 @@ fn why_leaving(state: &MetaState, availability: &NodeAvailability, member: &u64)
 }
 
 /// Places a moving shard on its current `voters` again, if the move waits for a node that is
-/// leaving or full, or would end without a majority. Otherwise it would hold up others for ever.
+/// leaving, stalled or full, or would end without a majority. Otherwise it would hold up others.
 pub fn cancel(
     state: &MetaState,
     availability: &NodeAvailability,
@@ -214,7 +216,11 @@ pub fn cancel(
     let placement = state.placement.get(usize::from(shard))?;
     let wanted: BTreeSet<u64> = placement.replicas.iter().copied().collect();
     let can_vote = |member: &u64| matches!(why(member), None | Some(Reason::Drain));
-    let can_join = |member: &u64| why(member).is_none() && !availability.room.is_full(*member);
+    let can_join = |member: &u64| {
+        why(member).is_none()
+            && !availability.stalled.contains(member)
+            && !availability.room.is_full(*member)
+    };
     if wanted.difference(voters).all(can_join)
         && has_quorum(&wanted, &wanted.iter().copied().filter(can_vote).collect())
     {

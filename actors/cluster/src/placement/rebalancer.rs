@@ -51,6 +51,8 @@ const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// How long moves wait for a node that has come up to report its room. Older builds never do.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a move waits for a target that is silent or cannot write. It allows for a restart.
+const TARGET_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The time since which each member has been up without interruption.
 #[derive(Default)]
@@ -66,6 +68,19 @@ impl Uptimes {
 
     fn is_up_for(&self, member: u64, time: Duration, now: Duration) -> bool {
         self.0.get(&member).is_some_and(|since| now.saturating_sub(*since) >= time)
+    }
+}
+
+/// Since when members have been silent or unable to write. Pure.
+#[derive(Default)]
+struct Stalls(Uptimes);
+
+impl Stalls {
+    /// Records the members that fail now, and returns those that moves no longer wait for.
+    fn update(&mut self, mut failing: BTreeSet<u64>, now: Duration) -> BTreeSet<u64> {
+        self.0.update(&failing, now);
+        failing.retain(|member| self.0.is_up_for(*member, TARGET_WAIT_MAX, now));
+        failing
     }
 }
 
@@ -155,6 +170,7 @@ pub async fn run(cluster: Cluster, mut context: Context) {
     let mut uptimes = Uptimes::default();
     let mut unmeasured = Uptimes::default();
     let mut absent = BTreeMap::new();
+    let mut stalls = Stalls::default();
     let mut pending_settings = PendingSettings::default();
     let mut waits = Waits::default();
     let backoff = Mutex::new(TransferBackoff::default());
@@ -202,12 +218,13 @@ pub async fn run(cluster: Cluster, mut context: Context) {
                 // failed, because a drain depends on these decisions. A node that is shutting down
                 // starts nothing that others would have to finish.
                 if meta.leads() && !cluster.is_leaving() {
-                    lead_cluster(&cluster, meta, &mut absent, &mut unmeasured).await;
+                    lead_cluster(&cluster, meta, &mut absent, &mut stalls, &mut unmeasured).await;
                 }
             } else {
                 // Absences are measured afresh if this node becomes leader again, because it did
                 // not track them in between.
                 absent.clear();
+                stalls = Stalls::default();
             }
         }
     }
@@ -339,6 +356,7 @@ async fn lead_cluster(
     cluster: &Cluster,
     meta: &MetaGroup,
     absent: &mut BTreeMap<u64, Duration>,
+    stalls: &mut Stalls,
     unmeasured: &mut Uptimes,
 ) {
     let state = meta.state();
@@ -356,6 +374,11 @@ async fn lead_cluster(
         .iter()
         .filter(|(_, since)| now.saturating_sub(**since) >= cluster.inner.options.lost_after);
     let lost: BTreeSet<u64> = lost.map(|(member, _)| *member).collect();
+    let mut working = cluster.inner.leaders.heard_lately(now);
+    working.retain(|member| !cluster.inner.leaders.has_stalled_disk(*member, now));
+    working.insert(cluster.me());
+    let failing = state.present().map(|(member, _)| member).filter(|it| !working.contains(it));
+    let stalled = stalls.update(failing.collect(), now);
     if meta.reconcile_members(here, &lost).await {
         return;
     }
@@ -363,7 +386,7 @@ async fn lead_cluster(
     let awaited: BTreeSet<u64> = here.iter().copied().filter(is_unmeasured).collect();
     unmeasured.update(&awaited, now);
     if awaited.iter().all(|member| unmeasured.is_up_for(*member, REPORT_WAIT_MAX, now)) {
-        place_shards(cluster, meta, NodeAvailability { lost, ..nodes }).await;
+        place_shards(cluster, meta, NodeAvailability { lost, stalled, ..nodes }).await;
     }
 }
 
@@ -452,6 +475,16 @@ mod tests {
             "another leader may have dropped them"
         );
         assert!(!pending_settings.is_pending(ShardId(5), &at(7, 119)), "another shard");
+    }
+
+    #[test]
+    fn a_member_is_stalled_only_after_failing_without_a_break() {
+        let mut stalls = Stalls::default();
+        let rounds = [(0, Some(2)), (59, Some(2)), (60, Some(2)), (61, None), (62, Some(2))];
+        let stalled = rounds.map(|(second, failing)| {
+            stalls.update(failing.into_iter().collect(), Duration::from_secs(second)).len()
+        });
+        assert_eq!(stalled, [0, 0, 1, 0, 0]);
     }
 
     #[test]

@@ -73,6 +73,9 @@ impl<'a> Loads<'a> {
 
     /// Whether a member has room for a shard that moves for this reason.
     pub fn has_room(&self, member: u64, shard: usize, reason: Reason) -> bool {
+        if self.nodes.stalled.contains(&member) {
+            return false;
+        }
         let Some(max) = self.max_of(member) else { return true };
         let load_max = match reason {
             Reason::Space | Reason::Requested => 1.0,

@@ -162,6 +162,25 @@ fn repairs_do_not_queue_behind_a_drain() {
 }
 
 #[test]
+fn a_drain_goes_to_another_node_once_its_target_is_stalled() {
+    let Fleet { mut state, mut nodes, .. } = Fleet::new(5, 3);
+    state.placement = vec![Placement { replicas: vec![1, 2, 3], generation: 1 }];
+    let drain = MetaCommand::SetMemberState { member: 3, state: MemberState::Draining };
+    state.apply(drain).expect("drains");
+    let mut round = |nodes: &NodeAvailability| {
+        let mut moves = Moves::new(&state, nodes.clone(), |_| Some((true, [1, 2, 3].into())));
+        let step = moves.next(&state)?;
+        state.apply(step.command()).expect("is placed");
+        Some((step.reason, step.to))
+    };
+    assert_eq!(round(&nodes), Some((Reason::Drain, vec![1, 2, 4])));
+    assert_eq!(round(&nodes), None);
+    nodes.stalled.insert(4);
+    assert_eq!(round(&nodes), Some((Reason::Cancel, vec![1, 2, 3])));
+    assert_eq!(round(&nodes), Some((Reason::Drain, vec![1, 2, 5])));
+}
+
+#[test]
 fn moves_come_to_an_end_whatever_the_sizes_of_shards_and_disks() {
     for seed in 0..SEEDS / 4 {
         let (rng, mut fleet) = (&mut StdRng::seed_from_u64(seed), Fleet::new(4, 2));
