@@ -17,4 +17,7 @@ pub use backfill::{Backfill, FileNumbers, numbers_in};
 pub use gather::{GatherStopped, READ_BYTES_MAX, gather};
 pub use known_rows::KnownRows;
 pub(crate) use store::{Delivery, JourneysManifest, JourneysSave, Piece, SavedJourneys};
-pub use store::{JourneyStats, JourneyStore, PinnedJourneys, RowsDamaged, SealedParcel, WithRows};
+pub use store::{
+    JourneyStats, JourneyStore, PinnedJourneys, RowsDamaged, SealedParcel, WithRows,
+    own_rows_kept_ms,
+};

@@ -27,6 +27,7 @@ use tallymesh_protocol::parcel::{Parcel, Section};
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::time::{Grain, HOUR_MS};
 
+pub use kinds::own_rows_kept_ms;
 pub use outbox::SealedParcel;
 pub use read::{PinnedJourneys, RowsDamaged};
 pub use save::{JourneysManifest, JourneysSave, SavedJourneys};

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::retention::{self, FOREVER, OwnTimes, Times};
 use tallymesh_protocol::shard_settings::{JourneySettings, ShardSettings};
+use tallymesh_storage::journeys::own_rows_kept_ms;
 
 use crate::ConfigError;
 use crate::units::{Keep, Period};
@@ -65,7 +66,8 @@ impl Default for Retention {
 
 impl Retention {
     /// Describes what is kept for a shorter time than `before`, such as "raw events of the metric
-    /// `buy` are kept for 30 days instead of 1 year". That includes exceptions that were left out.
+    /// `buy` are kept for 30 days instead of 1 year". That includes exceptions that were left out,
+    /// and journey rows that an exception limits once the general `raw` is raised above it.
     pub fn shortened_since(&self, before: &Self) -> Vec<String> {
         let told = |what: &str, (before, after): (u64, u64)| {
             let (from, to) = (keep(before).in_words(), keep(after).in_words());
@@ -73,18 +75,27 @@ impl Retention {
         };
         let (old, new) = (to_cluster(before), to_cluster(self));
         let changes = |tenant: &str, metric: &str| {
+            let rows = [(before, &old), (self, &new)].map(|(config, own)| {
+                own_rows_kept_ms(own, tenant, metric).unwrap_or(FOREVER).min(ms(config.journeys))
+            });
             let (old, new) = (old.of(tenant, metric), new.of(tenant, metric));
-            [(old.raw, new.raw), (old.minute, new.minute), (old.hour, new.hour), (old.day, new.day)]
+            [
+                (old.raw, new.raw),
+                (old.minute, new.minute),
+                (old.hour, new.hour),
+                (old.day, new.day),
+                (rows[0], rows[1]),
+            ]
         };
-        let kinds = ["raw events", "counts by minute", "counts by hour", "counts by day"];
+        let kinds =
+            ["raw events", "counts by minute", "counts by hour", "counts by day", "journey rows"];
         let general = changes("", "");
         let mut lines =
             Vec::from_iter(kinds.iter().zip(general).filter_map(|(of, ms)| told(of, ms)));
-        lines.extend(told("journey rows", (ms(before.journeys), ms(self.journeys))));
         let tenants = BTreeSet::from_iter(old.tenants.keys().chain(new.tenants.keys()));
         let metrics = BTreeSet::from_iter(old.metrics.keys().chain(new.metrics.keys()));
         let mut add =
-            |whose: fmt::Arguments<'_>, own: [(u64, u64); 4], wider: &[[(u64, u64); 4]]| {
+            |whose: fmt::Arguments<'_>, own: [(u64, u64); 5], wider: &[[(u64, u64); 5]]| {
                 for at in (0..kinds.len()).filter(|at| wider.iter().all(|of| of[*at] != own[*at])) {
                     if lines.len() < SHORTENED_MAX {
                         lines.extend(told(&format!("{} of {whose}", kinds[at]), own[at]));
@@ -98,7 +109,12 @@ impl Retention {
             let of_tenant = changes(tenant, "");
             add(format_args!("the tenant `{tenant}`"), of_tenant, &[general]);
             for metric in &metrics {
-                let (own, wider) = (changes(tenant, metric), [of_tenant, changes("", metric)]);
+                let (own, mut wider) = (changes(tenant, metric), [of_tenant, changes("", metric)]);
+                if new.of(tenant, metric).raw > new.of(tenant, "").raw {
+                    // The metric looks exempt from the line about its tenant's rows, but is not.
+                    let rows = kinds.len() - 1;
+                    wider[0][rows] = general[rows];
+                }
                 add(format_args!("the metric `{metric}` in `{tenant}`"), own, &wider);
             }
         }
@@ -279,6 +295,29 @@ mod tests {
             )
         };
         assert_eq!(of(tenants).shortened_since(&before), ["hour", "day"].map(told));
+    }
+
+    #[test]
+    fn journey_rows_that_an_exception_limits_are_listed() {
+        let of = |text: &str| toml::from_str::<super::Retention>(text).expect("valid");
+        let adding = |before: &str, added: &str| {
+            let mut lines = of(&format!("{before}\n{added}")).shortened_since(&of(before));
+            lines.retain(|line| !line.starts_with("raw events"));
+            lines
+        };
+        let told = |whose: &str, days: u32| {
+            format!("journey rows{whose} are kept for {days} days instead of 400 days")
+        };
+        let (buy, trial) = ("metrics.buy.raw = '60d'", "tenants.trial.raw = '29d'");
+        assert_eq!(adding(buy, "raw = '90d'"), [told(" of the metric `buy`", 60)]);
+        assert_eq!(adding(buy, "raw = '60d'"), [""; 0]);
+        assert_eq!(adding(buy, "journeys = '90d'"), [told("", 90)]);
+        assert_eq!(adding("", trial), [told(" of the tenant `trial`", 29)]);
+        assert_eq!(adding("journeys = '0s'", trial), [""; 0]);
+        assert_eq!(
+            adding(buy, trial),
+            [told(" of the tenant `trial`", 29), told(" of the metric `buy` in `trial`", 29)]
+        );
     }
 
     #[test]

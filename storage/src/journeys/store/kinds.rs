@@ -58,12 +58,18 @@ impl Table {
     }
 }
 
-/// The event time before which the rows of a name are deleted because of an exception in
-/// `[retention]`. Whoever has raw events deleted sooner than others means their rows, too. With an
-/// empty name it is the time for the whole tenant.
+/// The time to which exceptions in `[retention]` limit the rows of a name, if they do. Whoever has
+/// raw events deleted sooner than others means their rows, too. With an empty name it is the limit
+/// for the whole tenant, which no name can exceed.
+pub fn own_rows_kept_ms(own: &OwnRetention, tenant: &str, name: &str) -> Option<u64> {
+    let kept_ms = own.of(tenant, name).raw.min(own.of(tenant, "").raw);
+    (kept_ms < own.others.raw).then_some(kept_ms)
+}
+
+/// The event time before which rows are deleted because of [`own_rows_kept_ms`].
 pub(super) fn own_gone_ms(own: &OwnRetention, tenant: &str, name: &str, now_ms: i64) -> i64 {
-    let kept_ms = own.of(tenant, name).raw;
-    let gone_ms = now_ms.checked_sub_unsigned(kept_ms).filter(|_| kept_ms < own.others.raw);
+    let kept_ms = own_rows_kept_ms(own, tenant, name);
+    let gone_ms = kept_ms.and_then(|kept_ms| now_ms.checked_sub_unsigned(kept_ms));
     gone_ms.map_or(i64::MIN, |gone_ms| Grain::Hour.floor(gone_ms.max(i64::MIN / 2)))
 }
 
