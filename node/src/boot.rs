@@ -129,6 +129,7 @@ impl RunningNode {
         let comes_back = ShardRouter::is_member(&*options.disk, &data_dir);
         if !comes_back && !DirLock::has_been_in(&data_dir) {
             crate::config::data_dir::check_new(&config)?;
+            config.retention.check_new_raw()?;
         }
         let may_have_keys = comes_back || !config.cluster.join.is_empty();
         // Checked before any file is created, while the operator can still change everything.

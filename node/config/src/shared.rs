@@ -109,6 +109,9 @@ impl Config {
         let config = Self::deserialize(table)
             .map_err(|e| ConfigError::Value(e.to_string().trim().to_owned()))?;
         config.check_shared()?;
+        if config.retention.raw != self.retention.raw {
+            config.retention.check_new_raw()?;
+        }
         Ok(config)
     }
 
@@ -210,6 +213,19 @@ mod tests {
         );
         let shown: BTreeMap<&str, String> = config.shared().into_iter().collect();
         assert!(changed.iter().all(|(name, text)| shown[name] == *text), "{shown:?}");
+    }
+
+    #[test]
+    fn a_few_minutes_of_raw_events_are_refused_unless_the_cluster_has_them() {
+        let mut config = Config::default();
+        config.retention.raw = Keep::For(Period::minutes(6));
+        config.check().expect("its nodes start");
+        config.with_shared(&set(&[("retention.day", "forever")])).expect("another setting");
+        for text in ["6m", "0s", "40s", "1h", "90m", "forever"] {
+            config.with_shared(&set(&[("retention.raw", text)])).expect(text);
+        }
+        let refused = config.with_shared(&set(&[("retention.raw", "3m")])).expect_err("a slip");
+        assert!(refused.to_string().contains("is 3 minutes (`m` means minutes"), "{refused}");
     }
 
     #[test]

@@ -65,6 +65,22 @@ impl Default for Retention {
 }
 
 impl Retention {
+    /// Checks a `raw` that is about to take effect. Clusters that already have it keep working.
+    ///
+    /// # Errors
+    /// It is `1m` to `59m`, which was probably meant as months. A time such as `40s` is no slip.
+    pub fn check_new_raw(&self) -> Result<(), ConfigError> {
+        if self.raw >= RAW_MIN || !self.raw.to_string().ends_with('m') {
+            return Ok(());
+        }
+        let problem = format!(
+            "is {} (`m` means minutes; write months as days, such as 180d); choose at least \
+             {RAW_MIN}, or 0s to keep none",
+            self.raw.in_words()
+        );
+        Err(ConfigError::Invalid { key: "retention.raw", problem })
+    }
+
     /// Describes what is kept for a shorter time than `before`, such as "raw events of the metric
     /// `buy` are kept for 30 days instead of 1 year". That includes exceptions that were left out,
     /// and journey rows that an exception limits once the general `raw` is raised above it.

@@ -72,6 +72,17 @@ async fn the_command_asks_before_a_retention_gets_shorter_even_by_omission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_new_node_refuses_to_start_with_a_few_minutes_of_raw_events() {
+    let mut node = TestNode::start().await;
+    node.restart_with(|config| config.retention.raw = Keep::For(Period::minutes(6))).await;
+    let empty = tempfile::tempdir().expect("temporary directory");
+    let mut config = node.config.clone();
+    config.node.data_dir = empty.path().display().to_string();
+    let Err(refused) = Box::pin(node.start_another(config)).await else { panic!("it started") };
+    assert!(refused.to_string().contains("`retention.raw` is 6 minutes"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_change_is_checked_whole_and_names_the_version_it_was_made_on() {
     let node = TestNode::start().await;
     assert_eq!(node.get("/v1/settings").await.body["version"], 1);
