@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use tallymesh_actors::Agreed;
+use tallymesh_cluster::meta::MetaState;
 use tallymesh_cluster::meta::settings::Copies;
 use tallymesh_protocol::cardinality::CardinalityBudget;
 use tallymesh_protocol::definition::DEFAULT_URL;
@@ -14,7 +15,7 @@ use toml::Table;
 use super::layers::{assign, default_table, table_of};
 use super::sections::retention;
 use super::units::{OrAuto, Period};
-use super::{Cardinality, Config, ConfigError, HotEvents, Sampling};
+use super::{Cardinality, Config, ConfigError, HotEvents, Retention, Sampling};
 
 /// The name of each shared setting, and what it means. `cluster.replication` is left out: its valid
 /// values depend on which nodes exist, so it is changed separately.
@@ -167,6 +168,13 @@ fn text_of(table: &Table, name: &str) -> String {
 fn quoted(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._=-".contains(c));
     if is_plain { text.to_owned() } else { format!("'{text}'") }
+}
+
+impl Retention {
+    /// The retention that a cluster has agreed on.
+    pub fn of_cluster(state: &MetaState) -> Self {
+        retention::from_cluster(state)
+    }
 }
 
 impl From<&CardinalityBudget> for Cardinality {

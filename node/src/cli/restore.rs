@@ -10,7 +10,7 @@ use tallymesh_cli::output::progress::{Progress, Unit};
 use tallymesh_cli::output::{grouped, print_line, size};
 
 use super::backup::{KeyArgs, WhichArgs, open};
-use crate::backup::restore::{check, restore};
+use crate::backup::restore::{Choices, Forecast, check, forecast, restore};
 use crate::backup::seal::Seal;
 use crate::backup::vault::Vault;
 use crate::backup::writer;
@@ -31,6 +31,9 @@ Examples:
   Restore a copy for experiments, next to the running cluster:
     tallymesh restore s3://backups/tallymesh --data-dir ./copy
     tallymesh serve --data-dir ./copy --http 127.0.0.1:7170
+
+  Keep the raw events of an old backup, although they have passed their retention:
+    tallymesh restore /backups/tallymesh --set retention.raw=forever
 
 If a restore was interrupted, run the same command again to resume it.";
 
@@ -53,7 +56,7 @@ pub struct RestoreArgs {
     /// Data directory to create; it must be empty or not exist [node.data_dir]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Override a setting; repeatable
+    /// Override a setting; repeatable. A retention given here extends that of the backup
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
     /// Enable alert notifications right away. By default they are silenced, because the old cluster
@@ -71,8 +74,18 @@ const SHOW_EVERY: Duration = Duration::from_millis(200);
 pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let flags = [("node.name", args.node), ("node.data_dir", args.data_dir)];
     let flags = flags.into_iter().filter_map(|(path, value)| Some((path, value?))).collect();
-    let sources =
-        Sources { file: args.config, sets: args.set, flags, ..Sources::from_environment() };
+    let mut choices = Choices { with_alerts: args.with_alerts, ..Choices::default() };
+    let mut sets = Vec::new();
+    for set in &args.set {
+        match set.trim().split_once('=').filter(|(name, _)| name.starts_with("retention.")) {
+            Some((name, value)) => {
+                choices.retention.insert(name.trim().to_owned(), value.trim().to_owned());
+            }
+            None => sets.push(set.clone()),
+        }
+    }
+    let has_sets = !sets.is_empty();
+    let sources = Sources { file: args.config, sets, flags, ..Sources::from_environment() };
     let config = configured(&sources).map_err(|e| CliError::Usage(e.to_string()))?;
     let machine = Machine::this_one();
     let place = open(&args.from)?;
@@ -84,6 +97,8 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let vault = Vault::new(&place, &found.cluster).with_key(seal);
     let manifest = vault.read(&found.id).await.map_err(CliError::Failed)?;
     check(&config, &machine, &manifest).map_err(CliError::Failed)?;
+    let forecast =
+        forecast(&config, &machine, &vault, &manifest, &choices).await.map_err(CliError::Failed)?;
     let (dir, events) = (&config.node.data_dir, grouped(&manifest.events().to_string()));
     let what =
         format!("{events} events in {} shards, {}", manifest.shards.len(), size(manifest.bytes()));
@@ -94,15 +109,16 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
             found.id, found.cluster
         ))?;
         tell_gap()?;
-        return Ok(());
+        return warn(&forecast);
     }
+    warn(&forecast)?;
     let (far, mut bar) = (
         writer::Progress::default(),
         Progress::new("restore", Some(manifest.bytes()), Unit::Bytes).counting("bytes"),
     );
     let restored = {
         let mut work =
-            std::pin::pin!(restore(&config, &machine, &vault, &manifest, args.with_alerts, &far));
+            std::pin::pin!(restore(&config, &machine, &vault, &manifest, &choices, &far));
         loop {
             tokio::select! {
                 restored = &mut work => break restored,
@@ -115,9 +131,10 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     };
     let took = bar.finish();
     let restored = restored.map_err(CliError::Failed)?;
+    let except = if forecast.expired.is_empty() { "" } else { ", except for what has expired" };
     print_line(format!(
         "Restored backup {} into {dir} in {:.1} s: {what}. All shards were opened and checked: \
-         they contain as many events as the backup.",
+         they contain as many events as the backup{except}.",
         found.id,
         took.as_secs_f64()
     ))?;
@@ -146,9 +163,40 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
             Period::ms(horizon.before_ms)
         ))?;
     }
-    print_line(
-        "Now start the node as usual, with this data directory. Other nodes join it with empty \
-         ones.",
-    )?;
+    if !choices.retention.is_empty() {
+        print_line(
+            "The retention that you requested stays in effect until you change it with `tallymesh \
+             cluster settings`.",
+        )?;
+    }
+    if has_sets {
+        print_line("The node needs the same --set options: only a retention is saved.")?;
+    }
+    let start = if forecast.exceeded.is_empty() {
+        "Now start the node as usual, with this data directory."
+    } else {
+        "To keep all history, you must start the node with the disk settings above, and with this \
+         data directory."
+    };
+    print_line(format!("{start} Other nodes join it with empty ones."))
+}
+
+fn warn(forecast: &Forecast) -> Result<(), CliError> {
+    if !forecast.expired.is_empty() {
+        print_line(format!(
+            "Warning: whatever the backup has of the following has passed its retention, and will \
+             be deleted from the restored data:\n  {}\nTo keep it, restore into an empty directory \
+             with a longer retention, such as --set retention.raw=forever. Raising it after the \
+             restore is too late.",
+            forecast.expired.join("\n  ")
+        ))?;
+    }
+    if !forecast.exceeded.is_empty() {
+        print_line(format!(
+            "Warning: with these settings and this disk, the node may delete the oldest history \
+             once it has started:\n  {}",
+            forecast.exceeded.join("\n  ")
+        ))?;
+    }
     Ok(())
 }

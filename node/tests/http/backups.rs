@@ -1,6 +1,7 @@
 //! Backups of a single node, and the errors that a restore can detect.
 
 mod fleet;
+mod losses;
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,7 @@ use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::losses::Loss;
 use tallymesh_node::backup::manifest::Manifest;
 use tallymesh_node::backup::place::Place;
-use tallymesh_node::backup::restore::{Restored, restore};
+use tallymesh_node::backup::restore::{Choices, Restored, restore};
 use tallymesh_node::backup::seal::Seal;
 use tallymesh_node::backup::vault::{Vault, list};
 use tallymesh_node::backup::writer::Progress;
@@ -50,7 +51,7 @@ pub async fn bring(node: &TestNode, from: &Path, config: &Config) -> Result<Rest
         &node.machine,
         &vault,
         &vault.read(&newest.id).await?,
-        false,
+        &Choices::default(),
         &Progress::default(),
     )
     .await
@@ -340,10 +341,17 @@ async fn an_encrypted_backup_tells_nothing_without_its_key_and_is_restored_with_
     let vault = Vault::new(&place, &newest.cluster).with_key(Seal::read(&key_file).expect("a key"));
     let manifest = vault.read(&newest.id).await.expect("reads");
     assert_eq!(
-        restore(&config, &node.machine, &vault, &manifest, false, &Progress::default())
-            .await
-            .expect("restored")
-            .events,
+        restore(
+            &config,
+            &node.machine,
+            &vault,
+            &manifest,
+            &Choices::default(),
+            &Progress::default()
+        )
+        .await
+        .expect("restored")
+        .events,
         3_000
     );
 
@@ -399,9 +407,16 @@ async fn events_that_were_taken_back_while_a_backup_was_made_are_gone_from_all_o
     for (shards, name) in [(before.shards.clone(), "before"), (after.shards, "after")] {
         let between = Manifest { metadata: after.metadata.clone(), shards, ..before.clone() };
         let config = at(&node, &dir.path().join(name));
-        restore(&config, &node.machine, &vault, &between, false, &Progress::default())
-            .await
-            .expect("restored");
+        restore(
+            &config,
+            &node.machine,
+            &vault,
+            &between,
+            &Choices::default(),
+            &Progress::default(),
+        )
+        .await
+        .expect("restored");
         node.stop().await;
         node.restart_with(|own| *own = config).await;
         until_gone(&node).await;

@@ -91,6 +91,25 @@ impl RawManifest {
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
         self.files.iter().map(|entry| &entry.file)
     }
+
+    /// No event that arrived before this time is kept. `None` if none was ever stored.
+    pub fn oldest_arrival_ms(&self) -> Option<i64> {
+        Some(self.began_ms?.max(self.gone_ms.unwrap_or(i64::MIN)))
+    }
+
+    /// The earliest event time in [`Self::files`].
+    pub fn oldest_event_ms(&self) -> Option<i64> {
+        self.files.iter().map(|entry| entry.from_ms).min()
+    }
+
+    /// Like [`RawStore::keep_own`], for a snapshot that was taken at `log_time_ms`.
+    pub fn keep_own(&mut self, own: &OwnRetention, log_time_ms: i64) {
+        let times = (!own.is_none()).then(|| Arc::new(own.clone()));
+        let oldest_ms = self.oldest_arrival_ms().unwrap_or(i64::MAX);
+        let change = [self.own.as_deref(), times.as_deref()];
+        Arc::make_mut(&mut self.expired_earlier).change(change, log_time_ms, oldest_ms);
+        self.own = times;
+    }
 }
 
 /// The raw events at one moment, ready to be written.

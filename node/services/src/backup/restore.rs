@@ -3,6 +3,9 @@
 //! export to the ClickHouse database of the old cluster, and needs one of its own. By default, its
 //! alerts are silenced.
 
+mod limits;
+mod retention;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,6 +19,8 @@ use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_lake::digest;
 use tallymesh_protocol::alert::Silence;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::retention::OwnRetention;
+use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use tallymesh_storage::files::{FileRef, ShardFiles};
@@ -29,7 +34,7 @@ use super::writer::Progress;
 use crate::alerts::{RULES, SILENCES, standing};
 use crate::config::backup::as_path;
 use crate::config::units::ByteSize;
-use crate::config::{Config, Lake};
+use crate::config::{Config, Lake, Retention};
 use crate::lake::store::Store;
 use crate::node::machine::{Machine, node_options};
 use crate::replay::order;
@@ -46,6 +51,25 @@ const HORIZON_MS_MAX: i64 = 366 * DAY_MS;
 /// silence.
 const EVERY: &str = "*";
 const SILENCE: &str = "* {}";
+
+/// What the operator has requested for a restore.
+#[derive(Clone, Debug, Default)]
+pub struct Choices {
+    /// Whether alerts are sent right away.
+    pub with_alerts: bool,
+    /// Longer retentions, by the name of their setting. Those of the configuration never apply:
+    /// they may be defaults or out of date, and a short retention may be a legal duty.
+    pub retention: BTreeMap<String, String>,
+}
+
+/// What a restored cluster would not keep, as lines for operators.
+#[derive(Clone, Debug)]
+pub struct Forecast {
+    /// What has passed its retention. The restore itself deletes it.
+    pub expired: Vec<String>,
+    /// Disk limits that are exceeded. The node enforces them once it is started.
+    pub exceeded: Vec<String>,
+}
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +158,58 @@ fn check_room(machine: &Machine, dir: &Path, needed_bytes: u64) -> Result<(), St
     }
 }
 
+/// Works out what a restored cluster would not keep. Writes nothing.
+///
+/// # Errors
+/// The backup cannot be read, or the requested retention is refused.
+pub async fn forecast(
+    config: &Config,
+    machine: &Machine,
+    vault: &Vault<'_>,
+    manifest: &Manifest,
+    choices: &Choices,
+) -> Result<Forecast, String> {
+    let kept = Retention::of_cluster(&metadata(vault, manifest, choices).await?);
+    let mut shards = Vec::new();
+    for (shard, saved) in manifest.shards.iter().enumerate() {
+        let snapshot = vault.get_all(&saved.manifest).await?;
+        let lists = lists_of(vault, saved, &snapshot).await;
+        let lists = lists.map_err(|why| format!("shard {shard}: {why}"))?;
+        let contents = SnapshotContents::of(&snapshot, &lists);
+        shards.push(contents.map_err(|e| format!("shard {shard}: {e}"))?.extent);
+    }
+    Ok(Forecast {
+        expired: retention::expired(&kept, &shards, machine.clock.wall_ms()),
+        exceeded: limits::exceeded(config, machine, manifest, &shards),
+    })
+}
+
+/// The cluster metadata of a backup, with the requested retention.
+async fn metadata(
+    vault: &Vault<'_>,
+    manifest: &Manifest,
+    choices: &Choices,
+) -> Result<MetaState, String> {
+    let json = vault.get_all(&manifest.metadata).await?;
+    let mut state: MetaState = serde_json::from_slice(&json)
+        .map_err(|e| format!("the cluster metadata in the backup cannot be read: {e}"))?;
+    // Data went on expiring until the last shard was saved.
+    let saved_ms = manifest.shards.iter().map(|shard| shard.log_time_ms);
+    retention::lengthen(&mut state, &choices.retention, saved_ms.fold(manifest.made_ms, i64::max))?;
+    Ok(state)
+}
+
+/// Fetches the files that are needed to read the manifest of a shard's snapshot.
+async fn lists_of(vault: &Vault<'_>, saved: &SavedShard, snapshot: &[u8]) -> Result<Lists, String> {
+    let mut lists = Lists::new();
+    for list in SnapshotContents::lists(snapshot).map_err(|e| e.to_string())? {
+        let file = saved.files.iter().find(|file| file.file == list);
+        let file = file.ok_or_else(|| format!("the backup does not have {}", list.name))?;
+        lists.insert(list, vault.get_all(&file.pieces).await?);
+    }
+    Ok(lists)
+}
+
 /// Restores a backup into the configured data directory, and opens it once to verify it.
 ///
 /// # Errors
@@ -144,17 +220,15 @@ pub async fn restore(
     machine: &Machine,
     vault: &Vault<'_>,
     manifest: &Manifest,
-    with_alerts: bool,
+    choices: &Choices,
     progress: &Progress,
 ) -> Result<Restored, String> {
     check(config, machine, manifest)?;
     progress.total.store(manifest.bytes().max(1), Ordering::Relaxed);
-    let state = vault.get_all(&manifest.metadata).await?;
-    let mut state: MetaState = serde_json::from_slice(&state)
-        .map_err(|e| format!("the cluster metadata in the backup cannot be read: {e}"))?;
+    let mut state = metadata(vault, manifest, choices).await?;
     let now_ms = machine.clock.wall_ms();
     let extended = extend_dedup_horizon(&mut state, manifest, now_ms);
-    let is_silent = !with_alerts && silence(&mut state, manifest, now_ms)?;
+    let is_silent = !choices.with_alerts && silence(&mut state, manifest, now_ms)?;
     forget_backups(&mut state, now_ms)?;
     order::resume(&mut state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
     let restoring =
@@ -165,8 +239,16 @@ pub async fn restore(
     let lake = Lake { warm: ByteSize(0), ..config.lake.clone() };
     let store = Store::open(&lake, data_dir, machine.disk.clone(), restoring.cluster_id())?;
     let horizon = state.settings.as_ref().map_or(0, |settings| settings.dedup_horizon_ms);
-    let restorer =
-        ShardRestorer { vault, restoring: &restoring, store: store.as_ref(), horizon, progress };
+    let lengthened = state.settings.as_ref().filter(|_| !choices.retention.is_empty());
+    let retention = lengthened.map(|settings| (settings.clone(), state.own_retention()));
+    let restorer = ShardRestorer {
+        vault,
+        restoring: &restoring,
+        store: store.as_ref(),
+        horizon,
+        retention,
+        progress,
+    };
     let bringing: Vec<_> = (0..)
         .zip(&manifest.shards)
         .map(|(shard, saved)| restorer.shard(ShardId(shard), saved))
@@ -276,6 +358,7 @@ struct ShardRestorer<'a> {
     restoring: &'a Restoring,
     store: Option<&'a Store>,
     horizon: u64,
+    retention: Option<(ShardSettings, OwnRetention)>,
     progress: &'a Progress,
 }
 
@@ -289,12 +372,9 @@ impl ShardRestorer<'_> {
             let saved = by_file.get(file).copied();
             saved.ok_or_else(|| format!("shard {shard}: the backup does not have {}", file.name))
         };
-        let mut lists = Lists::new();
-        for list in SnapshotContents::lists(&manifest).map_err(text)? {
-            let bytes = self.vault.get_all(&find(&list)?.pieces).await?;
-            self.progress.done.fetch_add(list.bytes, Ordering::Relaxed);
-            lists.insert(list, bytes);
-        }
+        let lists = lists_of(self.vault, saved, &manifest).await;
+        let lists = lists.map_err(|why| format!("shard {shard}: {why}"))?;
+        self.progress.done.fetch_add(lists.keys().map(|list| list.bytes).sum(), Ordering::Relaxed);
         let contents = SnapshotContents::of(&manifest, &lists).map_err(text)?;
         let stored: BTreeMap<_, _> =
             contents.stored.iter().map(|stored| (&stored.name, stored)).collect();
@@ -320,6 +400,7 @@ impl ShardRestorer<'_> {
             log_meta: &log_meta,
             beside: &beside,
             dedup_horizon_ms: self.horizon,
+            retention: self.retention.as_ref().map(|(settings, own)| (settings, own)),
         };
         let manifest = rewrite_manifest(&manifest, &lists, &to).map_err(text)?;
         let needed = ShardState::files_of(&files, &manifest).map_err(text)?;

@@ -89,7 +89,7 @@ impl ExpiredEarlier {
     }
 
     /// Records a change of the settings. No event that arrived before `oldest_ms` is kept.
-    pub(super) fn change(
+    pub(in crate::raw) fn change(
         &mut self,
         [before, after]: [Option<&OwnRetention>; 2],
         now_ms: i64,

@@ -6,6 +6,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_protocol::retention::{OwnRetention, Times};
+use tallymesh_protocol::shard_settings::ShardSettings;
 
 use super::manifest::Manifest;
 use crate::StorageError;
@@ -35,6 +37,36 @@ pub struct SnapshotContents {
     pub files: Vec<FileRef>,
     /// Files in the object store of the cluster.
     pub stored: Vec<HistoryFile>,
+    pub extent: Extent,
+}
+
+/// Roughly how much data a snapshot has, and how far back that reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    /// Size of the windows and raw events that are stored locally with the shard.
+    pub history_bytes: u64,
+    pub journeys_bytes: u64,
+    /// Arrival of the oldest raw event, UTC milliseconds.
+    pub oldest_arrival_ms: Option<i64>,
+    /// The earliest event time, UTC milliseconds. It may be rounded down by up to a month.
+    pub oldest_event_ms: Option<i64>,
+}
+
+impl Extent {
+    fn of(manifest: &Manifest) -> Self {
+        let Manifest { windows, raw, journeys, .. } = manifest;
+        let rows = journeys.iter().flat_map(|rows| rows.files());
+        let partitions = windows.partitions.iter().map(|partition| partition.start_ms);
+        let moved = windows.history.files.iter().map(|kept| kept.file.from_ms);
+        // The manifest does not have the times of open windows, but most are recent.
+        let open = windows.open.is_some().then_some(manifest.log_time_ms);
+        Self {
+            history_bytes: windows.files().chain(raw.files()).map(|file| file.bytes).sum(),
+            journeys_bytes: rows.map(|file| file.bytes).sum(),
+            oldest_arrival_ms: raw.oldest_arrival_ms(),
+            oldest_event_ms: partitions.chain(moved).chain(open).chain(raw.oldest_event_ms()).min(),
+        }
+    }
 }
 
 impl SnapshotContents {
@@ -69,6 +101,7 @@ impl SnapshotContents {
             events: manifest.counters.events,
             stored: stored.collect(),
             files,
+            extent: Extent::of(&manifest),
         })
     }
 }
@@ -84,6 +117,25 @@ pub struct Destination<'a> {
     /// others are in the object store of the new cluster.
     pub beside: &'a BTreeMap<String, FileRef>,
     pub dedup_horizon_ms: u64,
+    /// Settings with a longer retention, and the exceptions to it.
+    pub retention: Option<(&'a ShardSettings, &'a OwnRetention)>,
+}
+
+/// Changes the retention as of the snapshot's time. What had expired by then stays marked as gone.
+fn lengthen_retention(manifest: &mut Manifest, wanted: &ShardSettings, own: &OwnRetention) {
+    let before = &manifest.settings;
+    let mut after = Times::of(wanted).put_into(before.clone());
+    // A shard may lag behind the cluster's settings. Only an entry can switch raw events or journey
+    // rows on or off.
+    if before.keeps_raw() != after.keeps_raw() {
+        after.retention_raw_ms = before.retention_raw_ms;
+    }
+    if let Some((rows, wanted)) = after.journeys.as_mut().zip(wanted.journeys) {
+        rows.kept_ms = wanted.kept_ms;
+    }
+    manifest.whole_since = manifest.whole_since.changed(before, &after, manifest.log_time_ms);
+    manifest.settings = after;
+    manifest.raw.keep_own(own, manifest.log_time_ms);
 }
 
 /// Rewrites the manifest of a snapshot for its new cluster, and writes new lists for it.
@@ -97,6 +149,9 @@ pub fn rewrite_manifest(
 ) -> Result<Vec<u8>, StorageError> {
     let (mut manifest, _) = Manifest::decode(Path::new(NAME), manifest)?;
     manifest.settings.dedup_horizon_ms = to.dedup_horizon_ms;
+    if let Some((wanted, own)) = to.retention {
+        lengthen_retention(&mut manifest, wanted, own);
+    }
     if let Some(journeys) = &mut manifest.journeys {
         journeys.release();
     }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::retention::{OwnRetention, OwnTimes, Times};
+use tallymesh_protocol::shard_settings::JourneySettings;
 
 use super::*;
 use crate::files::{FileRef, ImmutableFiles};
@@ -52,6 +54,7 @@ fn events_in_a_restored_backup_count_once_within_the_horizon() {
             log_meta: b"ours",
             beside: &BTreeMap::new(),
             dedup_horizon_ms: horizon_ms,
+            retention: None,
         };
         let manifest = rewrite_manifest(held.manifest(), &Lists::new(), &to).expect("rewrites");
         assert_eq!(ShardState::log_meta_of(&elsewhere, &manifest).expect("decodes"), b"ours");
@@ -101,8 +104,13 @@ fn without_an_object_store_history_files_are_restored_beside_the_shard() {
     };
     for beside in [BTreeMap::new(), BTreeMap::from([(file.name.clone(), laid.clone())])] {
         let (_, elsewhere) = simulated();
-        let to =
-            Destination { files: &elsewhere, log_meta: b"", beside: &beside, dedup_horizon_ms: 1 };
+        let to = Destination {
+            files: &elsewhere,
+            log_meta: b"",
+            beside: &beside,
+            dedup_horizon_ms: 1,
+            retention: None,
+        };
         let manifest = rewrite_manifest(saved.manifest(), &Lists::new(), &to).expect("rewrites");
         let there = bring(&files, &elsewhere, &manifest, &[(&laid, &content[..])]);
         let kept = there.kept_files().next().expect("is there");
@@ -112,4 +120,48 @@ fn without_an_object_store_history_files_are_restored_beside_the_shard() {
             (!beside.is_empty()).then(|| content.clone())
         );
     }
+}
+
+#[test]
+fn a_longer_retention_applies_from_the_time_of_the_backup() {
+    let kept_for = |days: u64| {
+        let kept_ms = Some(days * DAY_MS as u64);
+        let settings = ShardSettings {
+            definitions_version: 1,
+            retention_minute_ms: kept_ms,
+            retention_raw_ms: kept_ms,
+            journeys: Some(JourneySettings { kept_ms, generation: 0 }),
+            ..initial_settings()
+        };
+        let short = OwnTimes { raw: kept_ms.map(|ms| ms / 4), ..OwnTimes::default() };
+        let (others, metrics) = (Times::of(&settings), [("event1".to_owned(), short)].into());
+        (settings, OwnRetention { others, metrics, ..OwnRetention::default() })
+    };
+    let ((_, files), (_, elsewhere)) = (simulated(), simulated());
+    let (mut state, (settings, own)) = (ShardState::new(OPTIONS), kept_for(4));
+    state.apply(1, &encode_configure(BASE_MS, &settings)).expect("applies");
+    let entry = state.keeping_raw(&own).expect("is new");
+    state.apply(2, &encode_history(BASE_MS, &entry, &[""; 0])).expect("applies");
+    for (index, time_ms) in [(3, BASE_MS), (4, BASE_MS + 2 * DAY_MS)] {
+        let events =
+            [0, 1].map(|name: u8| Event { name, time_ms, ..event(2 * index + u64::from(name)) });
+        state.apply(index, &encode_batches(time_ms, &[encode(&events, 1)])).expect("applies");
+    }
+    state.save_plan().write(&files, b"").expect("saves");
+    let held = files.hold().expect("reads").expect("was saved");
+
+    let (settings, own) = kept_for(400);
+    let to = Destination {
+        files: &elsewhere,
+        log_meta: b"",
+        beside: &BTreeMap::new(),
+        dedup_horizon_ms: settings.dedup_horizon_ms,
+        retention: Some((&settings, &own)),
+    };
+    let manifest = rewrite_manifest(held.manifest(), &Lists::new(), &to).expect("rewrites");
+    let mut there = bring(&files, &elsewhere, &manifest, &[]);
+    there.apply(5, &encode_tick(BASE_MS + 20 * DAY_MS)).expect("applies");
+    assert_eq!(there.settings, settings);
+    assert_eq!(there.whole_since.minute_ms, Some(BASE_MS - 2 * DAY_MS));
+    assert_eq!(model::raw_events(&there).len(), 3, "one had expired before the backup");
 }

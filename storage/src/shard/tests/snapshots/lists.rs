@@ -216,7 +216,13 @@ fn a_backup_finds_all_files_and_a_restore_writes_new_lists() {
     let (bytes, crc32) = (content.len() as u64, crc32fast::hash(&content));
     let laid = FileRef { name: "rollups-00000000000000ab".to_owned(), bytes, crc32 };
     let beside = BTreeMap::from([(name(7), laid.clone())]);
-    let to = Destination { files: &ours, log_meta: b"", beside: &beside, dedup_horizon_ms: 1 };
+    let to = Destination {
+        files: &ours,
+        log_meta: b"",
+        beside: &beside,
+        dedup_horizon_ms: 1,
+        retention: None,
+    };
     let manifest = rewrite_manifest(&manifest, &lists, &to).expect("rewrites");
     assert_eq!(lists_of(&manifest).len(), lists.len());
     put(&ours, &laid, &content);
