@@ -103,7 +103,7 @@ pub struct Lake {
     pub disk_max: Share,
     /// Share of a node's disk that journey rows may use, in addition.
     pub journeys_max: Share,
-    /// How long a node that starts far above one of these shares only warns, if its disk has room.
+    /// How long a node that is far above one of these shares only warns, if its disk has room.
     pub disk_grace: Period,
     /// Storage classes in a bucket, by the age of the data in a file.
     pub storage_class: BTreeMap<Period, String>,

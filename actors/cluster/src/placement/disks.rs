@@ -9,9 +9,9 @@ use tallymesh_storage::disk::Space;
 use tallymesh_supervision::Context;
 
 use super::plan::{self, NodeAvailability};
-use crate::Cluster;
 use crate::meta::MetaCommand;
 use crate::services::room::{Capacity, Room, Size};
+use crate::{AdminError, Cluster};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -82,8 +82,14 @@ impl Cluster {
     }
 
     /// Says in words what would be deleted to make room for the moves that follow a command.
-    pub fn shortened_by(&self, command: MetaCommand) -> Vec<String> {
-        plan::shortened_by(command, &self.state(), &self.availability())
+    ///
+    /// # Errors
+    /// The node is shutting down.
+    pub async fn shortened_by(&self, command: MetaCommand) -> Result<Vec<String>, AdminError> {
+        let (state, nodes) = (self.state(), self.availability());
+        // With many shards, this plans thousands of steps.
+        let told = tokio::task::spawn_blocking(move || plan::shortened_by(command, &state, &nodes));
+        told.await.map_err(|error| AdminError(error.to_string()))
     }
 
     /// What `/health` says about replicas that do not fit.
@@ -107,6 +113,13 @@ impl Cluster {
                 step.reason.as_str()
             )
         });
-        here.into_iter().chain(blocked).collect()
+        let needed = plan::drained_but_needed(&state, &nodes).map(|member| {
+            format!(
+                "node {} is drained, and the others exceed their shares of the disk without it; \
+                 undo the drain or add a node, or remove it to have the oldest history deleted",
+                self.name_of(member)
+            )
+        });
+        here.into_iter().chain(blocked).chain(needed).collect()
     }
 }

@@ -143,15 +143,23 @@ pub fn blocked(state: &MetaState, availability: &NodeAvailability) -> Option<(St
 pub fn is_provisional(state: &MetaState, availability: &NodeAvailability) -> bool {
     let may_be_replaced = |member: u64| {
         let held = state.shards_of(member).count();
-        if held == 0 && !state.is_active(member) {
-            // A drain moves only what fits, so any more has left while the member was lost.
-            return !Loads::new(state, availability).all_fits_on_active();
-        }
-        !availability.alive.contains(&member) && held < state.placement.len()
+        let is_drained = held == 0 && !state.is_active(member);
+        !availability.alive.contains(&member) && !is_drained && held < state.placement.len()
     };
     // A smaller group has no majority to replace a member with.
     (state.copies() > 2 && state.present().any(|(member, _)| may_be_replaced(member)))
+        || drained_but_needed(state, availability).is_some()
         || next(state, availability).is_some_and(|step| step.newcomers().next().is_some())
+}
+
+/// A drained member without which the shards do not fit. That happens if its drain found no room,
+/// and its replicas left while it was stopped.
+pub fn drained_but_needed(state: &MetaState, availability: &NodeAvailability) -> Option<u64> {
+    let members = || state.present().map(|(member, _)| member);
+    let drained =
+        members().find(|it| !state.is_active(*it) && state.shards_of(*it).next().is_none())?;
+    let all_back = NodeAvailability { alive: members().collect(), ..availability.clone() };
+    (!Loads::new(state, &all_back).all_fits_on_active()).then_some(drained)
 }
 
 /// Members that may receive replicas.

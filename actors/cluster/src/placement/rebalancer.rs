@@ -376,6 +376,8 @@ async fn lead_cluster(
     let lost: BTreeSet<u64> = lost.map(|(member, _)| *member).collect();
     let mut working = cluster.inner.leaders.heard_lately(now);
     working.retain(|member| !cluster.inner.leaders.has_stalled_disk(*member, now));
+    // A member that only this node cannot reach may well take replicas from the others.
+    working.extend(here.difference(&cluster.connected()));
     working.insert(cluster.me());
     let failing = state.present().map(|(member, _)| member).filter(|it| !working.contains(it));
     let stalled = stalls.update(failing.collect(), now);

@@ -192,7 +192,8 @@ async fn change_settings(
     let (change, mut shortened) =
         change_of(&app, &request).map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     if let Some((cluster, copies)) = app.router.cluster().zip(change.replication) {
-        shortened.extend(cluster.shortened_by(MetaCommand::Set(SettingsChange::copies(copies))));
+        let command = MetaCommand::Set(SettingsChange::copies(copies));
+        shortened.extend(cluster.shortened_by(command).await.map_err(|why| refused(&app, why))?);
     }
     let steps = app
         .router

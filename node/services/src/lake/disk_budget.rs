@@ -33,6 +33,7 @@ use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
 use tallymesh_replica::ShardStatus;
+use tallymesh_storage::Obstacle;
 use tallymesh_storage::disk::{Disk, Space};
 use tallymesh_storage::space::SpaceThresholds;
 
@@ -93,7 +94,7 @@ pub struct DiskBudget {
     rows_evicted_ms: AtomicI64,
     /// Set while the shares of this node's disk are raised, in UTC milliseconds.
     raised_until_ms: Mutex<Option<i64>>,
-    /// The grace after a start, for history and for journey rows.
+    /// The grace for history and for journey rows.
     grace: Mutex<Grace>,
     rows_grace: Mutex<Grace>,
     thresholds: SpaceThresholds,
@@ -120,6 +121,7 @@ impl DiskBudget {
         let tables_dir = tables::storage::folder(data_dir);
         let (share, next_ms, tables_paused_until_ms) =
             (config.lake.disk_max.0, AtomicI64::new(0), AtomicI64::new(0));
+        let (lake, grace) = (&config.lake, config.lake.disk_grace);
         Self {
             disk,
             data_dir: data_dir.into(),
@@ -130,8 +132,8 @@ impl DiskBudget {
             journeys_share: config.lake.journeys_max.0,
             rows_evicted_ms: AtomicI64::new(i64::MIN),
             raised_until_ms: Mutex::default(),
-            grace: Mutex::new(Grace::new("lake.disk_max", config.lake.disk_grace)),
-            rows_grace: Mutex::new(Grace::new("lake.journeys_max", config.lake.disk_grace)),
+            grace: Mutex::new(Grace::new("lake.disk_max", lake.disk_max, grace)),
+            rows_grace: Mutex::new(Grace::new("lake.journeys_max", lake.journeys_max, grace)),
             thresholds,
             next_ms,
             is_over: AtomicBool::new(false),
@@ -265,8 +267,8 @@ impl DiskBudget {
         if needs_room && self.drop_tables(router).await {
             return;
         }
-        let (is_ready, shards) = (router.is_ready(), router.status());
-        self.note_sizes(is_ready, &shards, now_ms);
+        let shards = router.status();
+        self.note_sizes(&shards, router.local().log().obstacle() == Some(Obstacle::DiskFull));
         if self.drop_journey_rows(router, &shards, unfreed_bytes.is_none(), now_ms).await {
             return;
         }
@@ -307,7 +309,7 @@ impl DiskBudget {
         // has been deleted, and would ask for more and more.
         let Some(shards) = status_after_eviction(router) else { return };
         if self.over_while(&shards, 0, unfreed_bytes) != Some(over)
-            || self.grace.lock().puts_off_deletion()
+            || self.puts_off_deletion(&shards, now_ms)
         {
             return;
         }
@@ -373,7 +375,7 @@ impl DiskBudget {
         let Some(before_ms) = before_ms.filter(|before_ms| Some(*before_ms) > oldest_ms) else {
             return false;
         };
-        if self.rows_grace.lock().puts_off_deletion() {
+        if self.rows_grace.lock().puts_off_deletion(now_ms) {
             return false;
         }
         let told = router.tell_about_rows(Message::Evict { before_ms }).await;

@@ -89,15 +89,21 @@ impl<'a> Loads<'a> {
     }
 
     /// The highest load for a target with the capacity `max`. If it is as large as a node that has
-    /// the shard, that is `load_max` or that node's load. A smaller one would shrink all history.
+    /// the shard, that is `load_max` or what that node holds. A smaller one would shrink all
+    /// history.
     fn among_equals(&self, max: Size, shard: usize, load_max: f64) -> f64 {
         let is_equal = |it: &u64| {
             self.nodes.alive.contains(it)
                 && self.max_of(*it).is_some_and(|its| its.load(max) <= TOLERANCE)
         };
         let equals = self.state.placement[shard].replicas.iter().copied().filter(is_equal);
-        let allowed =
-            |it| if self.state.is_active(it) { self.of(it).max(load_max) } else { load_max };
+        let allowed = |it| {
+            if self.state.is_active(it) {
+                self.placed_on(it).load(max).max(load_max)
+            } else {
+                load_max
+            }
+        };
         equals.map(allowed).fold(SAFE_LOAD_MAX, f64::max)
     }
 

@@ -28,6 +28,11 @@ pub fn shortened_by(
     state: &MetaState,
     nodes: &NodeAvailability,
 ) -> Vec<String> {
+    if let MetaCommand::SetMemberState { member, state: MemberState::Draining } = &command
+        && state.shards_of(*member).next().is_none()
+    {
+        return Vec::new();
+    }
     let alive = state.present().map(|(member, _)| member).collect();
     let all_back = NodeAvailability { alive, ..nodes.clone() };
     let (mut with, mut without) = (state.clone(), state.clone());

@@ -386,6 +386,7 @@ fn the_cost_of_a_removal_is_told_before_and_after_the_repair() {
     assert_eq!(shortened_by(remove(), &state, &three), cost);
     follow(&mut state, &NodeAvailability { lost: [4].into(), ..three.clone() });
     assert_eq!(shortened_by(remove(), &state, &three), cost);
+    assert_eq!(shortened_by(set_state(4, MemberState::Draining), &state, &three), [""; 0]);
     admit(&mut state, 5);
     let replaced = NodeAvailability { alive: [1, 2, 3, 5].into(), ..three };
     assert_eq!(shortened_by(remove(), &state, &replaced), [""; 0]);

@@ -158,11 +158,11 @@ pub async fn drain(
     let member = cluster.member_named(&request.node).map_err(|why| refused(&app, why))?;
     let mut shortened = Vec::new();
     if !request.undo {
-        let state = MemberState::Draining;
-        shortened = cluster.shortened_by(MetaCommand::SetMemberState { member, state });
         cluster.check_drain(member).map_err(|why| refused(&app, why))?;
         let checked = app.tables.history().check_outlasts(&app.router, member).await;
         checked.map_err(|why| refused(&app, AdminError(why)))?;
+        let drain = MetaCommand::SetMemberState { member, state: MemberState::Draining };
+        shortened = cluster.shortened_by(drain).await.map_err(|why| refused(&app, why))?;
     }
     if !request.dry_run {
         cluster
@@ -244,8 +244,8 @@ pub async fn remove(
     let request: RemoveRequest = json_body(body).await?;
     let cluster = cluster_of(&app)?;
     let member = cluster.member_named(&request.node).map_err(|why| refused(&app, why))?;
-    let state = MemberState::Removed;
-    let shortened = cluster.shortened_by(MetaCommand::SetMemberState { member, state });
+    let removal = MetaCommand::SetMemberState { member, state: MemberState::Removed };
+    let shortened = cluster.shortened_by(removal).await.map_err(|why| refused(&app, why))?;
     let steps = cluster
         .remove(&caller.author(), member, request.dry_run)
         .await

@@ -52,23 +52,11 @@ fn longer(before: &Retention, requested: &BTreeMap<String, String>) -> Result<Co
             ));
         }
     }
-    for ((kind, old), (_, new)) in exceptions(before).into_iter().zip(exceptions(after)) {
-        for (name, own) in new {
-            let kept = old.get(name).and_then(|own| rows_limit(before, own));
-            if rows_limit(after, own).is_some_and(|limit| limit < kept.unwrap_or(before.journeys)) {
-                return Err(format!(
-                    "journey rows of the {kind} `{name}` would be deleted sooner, because an \
-                     exception below retention.raw applies to them, too: raise its `raw` in \
-                     retention.{kind}s, or choose a lower retention.raw"
-                ));
-            }
-        }
-    }
     let shortened = after.shortened_since(before);
     if !shortened.is_empty() {
         return Err(format!(
-            "a restore never shortens a retention, but with these settings {}: leave them out, and \
-             change them afterwards with `tallymesh cluster settings`",
+            "a restore never shortens a retention, but with these settings {}: leave them out, or \
+             raise the exceptions as well",
             shortened.join(", ")
         ));
     }
@@ -146,7 +134,7 @@ mod tests {
             (set("raw", "30d"), set("raw", "29d"), "never shortens"),
             (set("raw", "30d"), set("tenants", r#"{ a = { day = "1y" } }"#), "never shortens"),
             (set("raw", "0s"), set("raw", "30d"), "nothing to keep"),
-            (set("metrics", r#"{ buy = { raw = "60d" } }"#), set("raw", "90d"), "deleted sooner"),
+            (set("metrics", r#"{ buy = { raw = "60d" } }"#), set("raw", "90d"), "journey rows"),
         ] {
             let before = Config::default().with_shared(&known).expect("valid").retention;
             assert!(longer(&before, &known).is_ok(), "{known:?}");

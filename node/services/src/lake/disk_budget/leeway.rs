@@ -1,5 +1,5 @@
 //! When data may exceed its share of a disk: while replicas are expected to leave, and for a while
-//! after a start with far too much. See `ops/adr/2027-01-03-grace-before-deleting.md`.
+//! after it is found far above it. See `ops/adr/2027-01-03-grace-before-deleting.md`.
 
 use tallymesh_cluster::services::room::TEMPORARY_LOAD_MAX;
 use tallymesh_protocol::time::{MINUTE_MS, rfc3339};
@@ -7,8 +7,8 @@ use tallymesh_replica::ShardStatus;
 use tallymesh_storage::disk::Space;
 
 use super::store_disk::stored_bytes;
-use super::{DiskBudget, bytes_here};
-use crate::config::units::Period;
+use super::{DiskBudget, bytes_here, exceeds_budget};
+use crate::config::units::{Period, Share};
 use crate::node::pause;
 
 /// Shares stay raised for this long after replicas were last expected to leave. That bridges pauses
@@ -17,52 +17,62 @@ const RAISED_FOR_MS: i64 = 15 * MINUTE_MS;
 /// There is no leeway while less than 1/N of the disk is free, where N is this value. Together the
 /// shares could exceed the disk.
 const FREE_MIN: u64 = 10;
-/// Data at its limit hovers around its share. If it takes this many times as much at a start, the
-/// setting or the disk has probably changed.
+/// Data that has grown to its limit hovers around its share. If it takes this many times as much,
+/// the setting, the disk or the fleet has probably changed.
 const GRACE_LOAD_MIN: f64 = 1.1;
+/// A grace needs room for this many more checks, at the rate at which the disk is filling.
+const GRACE_CHECKS_MIN: u64 = 10;
 
-/// Puts off deletion after a start with far too much data, so that a mistake can be undone.
+/// Puts off the deletion of a large excess, so that a mistake can be undone.
+#[derive(Default)]
 pub(super) struct Grace {
     setting: &'static str,
+    share: f64,
     length_ms: i64,
-    /// When it ends, once it has begun, in UTC milliseconds.
-    until_ms: Option<i64>,
-    has_ended: bool,
-    /// The percentage of the disk that the data took at the last check, if the grace applied.
+    /// The free bytes at the last check.
+    free_bytes: u64,
+    /// The percentage of the disk that the data takes, while that is far above its share.
     percent: Option<f64>,
-    /// Set once a deletion has been put off.
+    /// When the grace for this excess ends, in UTC milliseconds.
+    until_ms: Option<i64>,
+    /// Set while a deletion is put off.
     warning: Option<String>,
 }
 
 impl Grace {
-    pub(super) fn new(setting: &'static str, length: Period) -> Self {
+    pub(super) fn new(setting: &'static str, share: Share, length: Period) -> Self {
         let length_ms = i64::try_from(length.as_ms()).unwrap_or(i64::MAX);
-        Self { setting, length_ms, until_ms: None, has_ended: false, percent: None, warning: None }
+        Self { setting, share: share.0, length_ms, ..Self::default() }
     }
 
-    /// Records a check, with the part of the disk that the data takes if that calls for a grace.
-    /// A node that is not ready may have yet to open its shards.
-    fn note(&mut self, part: Option<f64>, is_ready: bool, now_ms: i64) {
-        self.has_ended |= if part.is_some() {
-            let until_ms = *self.until_ms.get_or_insert(now_ms.saturating_add(self.length_ms));
-            !pause::lasts(until_ms, self.length_ms, now_ms)
-        } else {
-            is_ready
-        };
-        self.percent = part.filter(|_| !self.has_ended).map(|part| (100.0 * part).ceil());
+    /// Records a check that has found `bytes` of data on a disk.
+    fn note(&mut self, bytes: u64, space: Space, is_short: bool) {
+        let filled_bytes = self.free_bytes.saturating_sub(space.free_bytes);
+        let expected_bytes = filled_bytes.saturating_mul(GRACE_CHECKS_MIN);
+        let soon = Space { free_bytes: space.free_bytes.saturating_sub(expected_bytes), ..space };
+        let part = bytes as f64 / space.total_bytes as f64;
+        self.free_bytes = space.free_bytes;
+        self.percent = (part > self.share * GRACE_LOAD_MIN).then(|| (100.0 * part).ceil());
         if self.percent.is_none() {
-            self.warning = None;
+            (self.until_ms, self.warning) = (None, None);
+        } else if is_short || !has_room(soon) {
+            (self.until_ms, self.warning) = (Some(i64::MIN), None);
         }
     }
 
     /// Whether a deletion that is due has to wait. If so, the operator is told.
-    pub(super) fn puts_off_deletion(&mut self) -> bool {
-        let Some((percent, until_ms)) = self.percent.zip(self.until_ms) else { return false };
+    pub(super) fn puts_off_deletion(&mut self, now_ms: i64) -> bool {
+        let Some(percent) = self.percent else { return false };
+        let until_ms = *self.until_ms.get_or_insert(now_ms.saturating_add(self.length_ms));
+        if !pause::lasts(until_ms, self.length_ms, now_ms) {
+            self.warning = None;
+            return false;
+        }
         let (setting, until) = (self.setting, rfc3339(until_ms));
         let warning = format!(
-            "this node was started with far more data than {setting} allows, and the oldest will \
-             be deleted on all nodes from {until}, or sooner if the disk fills up; to keep it, \
-             restart with {setting} above {percent}% or on a larger disk; to delete it now, with \
+            "there is far more data than {setting} allows, and the oldest will be deleted on all \
+             nodes at {until}, or sooner if the disk fills up; to keep it, enlarge the disk or \
+             restart with {setting} above {percent}%; to delete it now, restart with \
              lake.disk_grace=0s"
         );
         if self.warning.is_none() {
@@ -103,13 +113,9 @@ impl DiskBudget {
         }
     }
 
-    /// Begins or ends the grace of history, and that of journey rows.
-    pub(super) fn note_sizes(&self, is_ready: bool, shards: &[ShardStatus], now_ms: i64) {
-        let excess = |bytes: u64, space: Space, share: f64| {
-            let part = bytes as f64 / space.total_bytes as f64;
-            let can_wait = has_room(space) && !self.is_short(space);
-            (can_wait && part > share * GRACE_LOAD_MIN).then_some(part)
-        };
+    /// Tells both graces how much data there is. `is_full` says whether the log waits for room,
+    /// which the free space does not show under a quota.
+    pub(super) fn note_sizes(&self, shards: &[ShardStatus], is_full: bool) {
         let own_space = self.disk.space(&self.data_dir).ok();
         // With a store, only its disk has history deleted.
         let history = if self.has_store {
@@ -118,11 +124,25 @@ impl DiskBudget {
         } else {
             own_space.map(|space| (bytes_here(shards), space))
         };
-        let history = history.and_then(|(bytes, space)| excess(bytes, space, self.share));
-        self.grace.lock().note(history, is_ready, now_ms);
-        let rows_bytes = shards.iter().map(|shard| shard.journeys.bytes).sum();
-        let rows = own_space.and_then(|space| excess(rows_bytes, space, self.journeys_share));
-        self.rows_grace.lock().note(rows, is_ready, now_ms);
+        let rows = own_space.map(|space| (shards.iter().map(|it| it.journeys.bytes).sum(), space));
+        for (grace, measured) in [(&self.grace, history), (&self.rows_grace, rows)] {
+            if let Some((bytes, space)) = measured {
+                grace.lock().note(bytes, space, is_full || self.is_short(space));
+            }
+        }
+    }
+
+    /// Whether the deletion of history has to wait. If it waits for a store's sake, this node's own
+    /// disk must not fill up meanwhile.
+    pub(super) fn puts_off_deletion(&self, shards: &[ShardStatus], now_ms: i64) -> bool {
+        let is_put_off = self.grace.lock().puts_off_deletion(now_ms);
+        let exceeds = |space: Space| {
+            exceeds_budget(bytes_here(shards), space, self.share, self.reserve_bytes(space, false))
+        };
+        if is_put_off && self.has_store && self.disk.space(&self.data_dir).is_ok_and(exceeds) {
+            self.move_sooner(shards);
+        }
+        is_put_off
     }
 }
 

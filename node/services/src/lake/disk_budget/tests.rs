@@ -132,31 +132,31 @@ fn the_share_is_raised_until_a_while_after_replicas_were_expected_to_leave() {
 }
 
 /// Whether deletion is put off at each check, on a disk of 1,000 bytes with the default settings.
-/// A check is its hour, whether the node is ready, and the bytes of history.
-fn put_off<const N: usize>(used_bytes: usize, checks: [(i64, bool, u64); N]) -> [bool; N] {
+/// A check is its hour, the bytes of history, and the bytes written since the last one.
+fn put_off<const N: usize>(checks: [(i64, u64, usize); N]) -> [bool; N] {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("/data")).expect("a folder");
     let mut file = disk.create(Path::new("/data/all")).expect("creates");
-    file.append(&vec![7; used_bytes]).expect("writes");
     disk.set_capacity(Some(1_000));
     let budget = DiskBudget::new(&Config::default(), Path::new("/data"), Arc::new(disk));
-    checks.map(|(hour, is_ready, window_bytes)| {
+    checks.map(|(hour, window_bytes, written_bytes)| {
+        file.append(&vec![7; written_bytes]).expect("writes");
         let shards = [ShardStatus { is_open: true, window_bytes, ..ShardStatus::default() }];
-        budget.note_sizes(is_ready, &shards, hour * HOUR_MS);
-        let is_put_off = budget.grace.lock().puts_off_deletion();
+        budget.note_sizes(&shards, false);
+        let is_put_off = budget.puts_off_deletion(&shards, hour * HOUR_MS);
         assert_eq!(budget.warning().is_some(), is_put_off);
         is_put_off
     })
 }
 
 #[test]
-fn a_start_with_far_too_much_history_has_a_day_of_grace() {
-    let checks = [(0, false, 0), (1, true, 600), (24, true, 700), (25, true, 700), (26, true, 700)];
-    assert_eq!(put_off(700, checks), [false, true, true, false, false]);
+fn each_large_excess_has_a_day_of_grace() {
+    let checks = [(1, 600, 700), (24, 600, 1), (25, 600, 1), (26, 540, 1), (27, 600, 1)];
+    assert_eq!(put_off(checks), [true, true, false, false, true]);
 }
 
 #[test]
-fn there_is_no_grace_for_growth_or_on_a_full_disk() {
-    assert_eq!(put_off(700, [(0, true, 540), (1, true, 700)]), [false, false]);
-    assert_eq!(put_off(901, [(0, true, 700)]), [false]);
+fn there_is_no_grace_on_a_disk_that_is_full_or_fills_fast() {
+    assert_eq!(put_off([(0, 700, 901)]), [false]);
+    assert_eq!(put_off([(0, 600, 600), (0, 650, 50), (0, 650, 1)]), [true, false, false]);
 }
