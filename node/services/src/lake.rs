@@ -3,6 +3,7 @@
 //! [`Tiering`] decides what to do next; `maintenance` writes files and `store` uploads them. This
 //! module drives both, and opens files for queries.
 
+mod cache_room;
 pub mod columns;
 pub mod current;
 mod damage;
@@ -104,6 +105,10 @@ impl History {
         router: &ShardRouter,
     ) -> Result<Arc<Self>, String> {
         let store = Store::open(&config.lake, data_dir, disk.clone(), router.cluster_id())?;
+        if let Some(store) = &store {
+            let total_bytes = disk.space(data_dir).map_or(0, |space| space.total_bytes);
+            store.leave_free(cache_room::free_bytes_min(config.disk.thresholds(), total_bytes));
+        }
         let classes =
             Arc::new(Classes::new(&config.lake, store.as_ref().is_some_and(Store::is_bucket)));
         let shards = u64::from(router.shards().max(1));
@@ -142,6 +147,7 @@ impl History {
             () = self.run_tiering(&router, context) => {}
             () = self.keep_reviewing_suspects(&router) => {}
             () = self.watch_store(&router) => {}
+            () = self.keep_trimming_cache(&router), if self.store.is_some() => {}
             () = self.keep_sweeping_cache(&router), if self.store.is_some() => {}
         }
     }
@@ -203,6 +209,8 @@ impl History {
     }
 
     async fn enforce_disk_budget(&self, router: &ShardRouter, now_ms: i64) {
+        // Nothing else is deleted for space that the cache can give.
+        self.trim_cache(router).await;
         let sees_store = async { self.sees_store(router).await == Ok(true) };
         self.disk_budget.enforce(router, sees_store, now_ms).await;
     }
@@ -382,6 +390,16 @@ impl HistoryReader for History {
 
     fn cached_copy(&self, kept: &KeptFile) -> Result<Option<Bytes>, String> {
         self.store.as_ref().map_or(Ok(None), |store| store.cached_copy(&kept.file))
+    }
+
+    fn shrink_cache(&self, bytes: u64) {
+        let Some(store) = &self.store else { return };
+        if store.shrink_cache(bytes) {
+            // An open file holds on to its disk space, or to memory if it could not be cached.
+            let cached: BTreeSet<String> = store.cached().into_iter().collect();
+            self.open.keep_only(|name| cached.contains(name));
+            self.open_events.keep_only(|name| cached.contains(name));
+        }
     }
 
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {

@@ -40,6 +40,25 @@ impl<V> SizedLru<V> {
         Some(value)
     }
 
+    /// Removes the least recently used entries that are not spared, until they add up to `bytes`.
+    /// Returns their names.
+    pub fn shrink_by(&mut self, mut bytes: u64, is_spared: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut dropped = Vec::new();
+        for (name, (_, size)) in self.entries.iter().rev() {
+            if bytes == 0 {
+                break;
+            }
+            if !is_spared(name) {
+                bytes = bytes.saturating_sub(*size);
+                dropped.push(name.clone());
+            }
+        }
+        for name in &dropped {
+            self.remove(name);
+        }
+        dropped
+    }
+
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.entries.iter().map(|(name, _)| name.as_str())
     }

@@ -410,7 +410,11 @@ impl Lake {
     /// As [`Self::fetch`]; [`LakeError::is_loss`] if the file is missing or damaged.
     pub async fn check(&self, file: &HistoryFile) -> Result<(), LakeError> {
         let _slots = self.downloads.slots_for(file.bytes).await;
-        self.get_whole(file).await.map(drop)
+        self.get_whole(file).await?;
+        if let Some(cache) = &self.cache {
+            cache.stop_sparing(&file.name);
+        }
+        Ok(())
     }
 
     fn bucket(&self) -> &str {

@@ -34,7 +34,7 @@ const RETRY_MAX_MS: i64 = 300_000;
 const STORE_ACTIONS_MAX: usize = 4;
 /// Maximum number of shards whose files are written at once. Each takes a core, and up to some
 /// hundred megabytes.
-const WRITERS_MAX: usize = 4;
+pub const WRITERS_MAX: usize = 4;
 /// Maximum number of downloads for writers that run at once. The store's client has room for four
 /// large files, which leaves one to queries.
 const DOWNLOADS_MAX: usize = 3;

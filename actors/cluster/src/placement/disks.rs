@@ -41,7 +41,9 @@ impl Cluster {
         };
         let held = room.shards.values().map(|size| size.total_bytes);
         let arrived = files.arriving().into_values().map(|progress| progress.done_bytes);
-        let usable_bytes = held.chain(arrived).fold(free_bytes, u64::saturating_add);
+        // The cache of a bucket gives way to replicas.
+        let cached = local.history_status().map(|history| history.shelf_bytes);
+        let usable_bytes = held.chain(arrived).chain(cached).fold(free_bytes, u64::saturating_add);
         // With a share of zero, all that may be deleted is deleted wherever shards are.
         let part =
             |share: f64| if share > 0.0 { (total_bytes as f64 * share) as u64 } else { u64::MAX };

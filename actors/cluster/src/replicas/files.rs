@@ -206,6 +206,7 @@ impl PeerFiles {
     async fn check_room(&self, lock: &Arc<DirectoryLock>, bytes: u64) -> Result<(), NotFetched> {
         let (this, shard) = (self.clone(), lock.shard);
         let has_room = move || {
+            this.local.shrink_cache(bytes);
             let space = this.space();
             let reserve_bytes = this.thresholds.read_only_below(space.total_bytes);
             // The free space does not show a quota.

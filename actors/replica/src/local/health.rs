@@ -17,7 +17,7 @@ const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// With less free disk space than this, the age of unsaved events does not trigger a snapshot: the
 /// snapshot might take the space that the log needs, and the events are safe in the log.
-pub(super) const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
+pub const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
 
 /// What clients and operators are told while there is a [`Wal::obstacle`].
 pub fn log_waits(obstacle: Obstacle) -> String {

@@ -101,6 +101,8 @@ pub trait HistoryReader: Send + Sync {
     fn cached_copy(&self, _kept: &KeptFile) -> Result<Option<Bytes>, String> {
         Ok(None)
     }
+    /// Deletes cached files until the disk has ample room, even after `bytes` more are written.
+    fn shrink_cache(&self, _bytes: u64) {}
     /// Opens a file that is on this machine. Never uses the network.
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>>;
     /// Opens a file, downloading it first if necessary. Fails with the reason if it cannot be read.
@@ -197,6 +199,13 @@ impl LocalShards {
     /// Status of the history store. `None` until [`Self::read_history_with`] was called.
     pub fn history_status(&self) -> Option<HistoryStatus> {
         self.inner.history.get().map(|reader| reader.status())
+    }
+
+    /// See [`HistoryReader::shrink_cache`]. Waits for the disk.
+    pub fn shrink_cache(&self, bytes: u64) {
+        if let Some(reader) = self.inner.history.get() {
+            reader.shrink_cache(bytes);
+        }
     }
 
     pub(super) fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {

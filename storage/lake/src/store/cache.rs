@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tallymesh_storage::disk::{Disk, unless_missing};
 
+use super::Lake;
 use crate::sized_lru::SizedLru;
 
 /// Suffix of files that are being written.
@@ -28,6 +30,35 @@ pub(super) struct DiskCache {
     files: Mutex<SizedLru<()>>,
     /// Files that have left the cache, but could not be deleted. They may have erased data.
     undeleted: Mutex<BTreeSet<String>>,
+    /// Cached files that the store has lost.
+    spared: Mutex<BTreeSet<String>>,
+    /// The space that the cache leaves free on its disk.
+    free_bytes_min: AtomicU64,
+    /// Whether space was short since the last [`Lake::shrink_cache`].
+    was_short: AtomicBool,
+}
+
+impl Lake {
+    /// Sets the space that the cache leaves free on its disk.
+    pub fn leave_free(&self, bytes: u64) {
+        if let Some(cache) = &self.cache {
+            cache.free_bytes_min.store(bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Deletes cached files until `bytes` can be written without using the space that is to be left
+    /// free. Returns whether space is short, or has been since the last call.
+    pub fn shrink_cache(&self, bytes: u64) -> bool {
+        self.cache.as_ref().is_some_and(|cache| cache.shrink(bytes))
+    }
+
+    /// Keeps the cached copy of a file that the store has lost, even if space is short, until the
+    /// file is seen in the store again.
+    pub fn spare(&self, name: &str) {
+        if let Some(cache) = &self.cache {
+            cache.spare(name);
+        }
+    }
 }
 
 fn cached_name(name: &str) -> String {
@@ -43,6 +74,9 @@ impl DiskCache {
             dir,
             files: Mutex::new(SizedLru::new(bytes_max)),
             undeleted: Mutex::default(),
+            spared: Mutex::default(),
+            free_bytes_min: AtomicU64::new(0),
+            was_short: AtomicBool::new(false),
         };
         for name in cache.disk.list(&cache.dir)? {
             if name.ends_with(PARTIAL) {
@@ -87,8 +121,13 @@ impl DiskCache {
     /// only logged: a full disk must prevent neither uploads nor queries.
     pub fn keep(&self, name: &str, bytes: &[u8]) {
         let (name, mut files) = (cached_name(name), self.files.lock());
-        if files.get(&name).is_some() {
+        self.spared.lock().remove(&name);
+        if files.get(&name).is_some() || !self.make_room(&mut files, bytes.len() as u64) {
             return;
+        }
+        // If the cache is at its own limit, these go last.
+        for spared in &*self.spared.lock() {
+            files.get(spared);
         }
         files.insert(&name, (), bytes.len() as u64).iter().for_each(|old| self.remove(old));
         let partial = format!("{name}{PARTIAL}");
@@ -100,6 +139,48 @@ impl DiskCache {
             let path = path.display();
             tracing::warn!(%path, %error, "a history file could not be cached on this machine");
         }
+    }
+
+    fn shrink(&self, bytes: u64) -> bool {
+        self.make_room(&mut self.files.lock(), bytes);
+        self.was_short.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether the disk now has room for `bytes` more.
+    fn make_room(&self, files: &mut SizedLru<()>, bytes: u64) -> bool {
+        let needed = self.free_bytes_min.load(Ordering::Relaxed).saturating_add(bytes);
+        let lacking = needed.saturating_sub(self.free_bytes(files));
+        if lacking == 0 {
+            return true;
+        }
+        self.was_short.store(true, Ordering::Relaxed);
+        let dropped = files.shrink_by(lacking, |name| self.spared.lock().contains(name));
+        dropped.iter().for_each(|old| self.remove(old));
+        // A file that is still mapped frees nothing yet.
+        self.free_bytes(files) >= needed
+    }
+
+    /// Measures the disk, and starts afresh if somebody has deleted the folder. A disk that cannot
+    /// be measured counts as unlimited.
+    fn free_bytes(&self, files: &mut SizedLru<()>) -> u64 {
+        let mut space = self.disk.space(&self.dir);
+        if space.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            files.shrink_by(u64::MAX, |_| false);
+            self.spared.lock().clear();
+            space = self.disk.create_dir_all(&self.dir).and_then(|()| self.disk.space(&self.dir));
+        }
+        space.map_or(u64::MAX, |space| space.free_bytes)
+    }
+
+    fn spare(&self, name: &str) {
+        let (name, mut files) = (cached_name(name), self.files.lock());
+        if files.get(&name).is_some() {
+            self.spared.lock().insert(name);
+        }
+    }
+
+    pub fn stop_sparing(&self, name: &str) {
+        self.spared.lock().remove(&cached_name(name));
     }
 
     pub fn forget(&self, name: &str) {
@@ -120,6 +201,7 @@ impl DiskCache {
 
     /// Unlinks a file, which its current readers can go on reading.
     fn remove(&self, cached_name: &str) {
+        self.spared.lock().remove(cached_name);
         let path = self.dir.join(cached_name);
         if unless_missing(self.disk.remove(&path)).is_err() {
             self.undeleted.lock().insert(cached_name.to_owned());
@@ -129,9 +211,66 @@ impl DiskCache {
 
 #[cfg(test)]
 mod tests {
-    use tallymesh_storage::disk::SimDisk;
+    use tallymesh_storage::disk::{RealDisk, SimDisk};
 
     use super::*;
+
+    /// Has files `a` to `c` of 20 bytes each, and leaves the other 40 bytes of its disk free.
+    fn full_cache() -> (SimDisk, DiskCache) {
+        let disk = SimDisk::new();
+        disk.set_capacity(Some(100));
+        let cache = DiskCache::open(Arc::new(disk.clone()), "/cache".into(), 1_000).unwrap();
+        cache.free_bytes_min.store(40, Ordering::Relaxed);
+        for name in ["a", "b", "c"] {
+            cache.keep(name, &[0; 20]);
+        }
+        (disk, cache)
+    }
+
+    #[test]
+    fn new_files_leave_the_free_space_alone() {
+        let (_, cache) = full_cache();
+        cache.keep("d", &[0; 20]);
+        assert_eq!(cache.names(), ["d", "c", "b"]);
+        cache.keep("large", &[0; 61]);
+        assert_eq!(cache.read("large"), Ok(None));
+        assert!(cache.shrink(0), "the shortage is reported");
+        assert!(!cache.shrink(0), "but only once");
+    }
+
+    #[test]
+    fn the_cache_gives_way_to_other_files() {
+        let (disk, cache) = full_cache();
+        disk.put(&PathBuf::from("/other"), &[0; 10]);
+        assert!(cache.shrink(0));
+        assert_eq!(cache.names(), ["c", "b"]);
+        assert!(cache.shrink(30));
+        assert_eq!(cache.names(), ["c"]);
+        assert_eq!(disk.files().len(), 2);
+    }
+
+    #[test]
+    fn the_copy_of_a_lost_file_stays_until_it_is_uploaded_again() {
+        let (disk, cache) = full_cache();
+        cache.spare("a");
+        cache.shrink(100);
+        assert_eq!(cache.names(), ["a"]);
+        cache.keep("a", &[0; 20]);
+        cache.shrink(100);
+        assert!(disk.files().is_empty());
+    }
+
+    #[test]
+    fn a_deleted_folder_is_created_again() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("cache");
+        let cache = DiskCache::open(Arc::new(RealDisk), dir.clone(), 100).unwrap();
+        cache.keep("a", b"old");
+        std::fs::remove_dir_all(dir).unwrap();
+        cache.keep("b", b"new");
+        assert_eq!(cache.read("b"), Ok(Some(Bytes::from_static(b"new"))));
+        assert_eq!(cache.names(), ["b"]);
+    }
 
     #[test]
     fn a_file_that_could_not_be_deleted_is_reported_until_it_is_gone() {

@@ -162,6 +162,7 @@ impl History {
         file: &HistoryFile,
     ) -> Option<(Bytes, Result<(), String>)> {
         self.suspects.add(file);
+        store.spare(&file.name);
         let copy = store.kept(file).filter(|bytes| is_whole(file, bytes))?;
         let why = match self.sees_store(router).await {
             Ok(true) => {

@@ -55,6 +55,18 @@ impl Store {
         (stats.files, stats.bytes)
     }
 
+    pub fn leave_free(&self, bytes: u64) {
+        self.0.leave_free(bytes);
+    }
+
+    pub fn shrink_cache(&self, bytes: u64) -> bool {
+        self.0.shrink_cache(bytes)
+    }
+
+    pub fn spare(&self, name: &str) {
+        self.0.spare(name);
+    }
+
     pub fn cached(&self) -> Vec<String> {
         self.0.cached()
     }

@@ -38,6 +38,18 @@ impl Store {
         match *self {}
     }
 
+    pub fn leave_free(&self, _: u64) {
+        match *self {}
+    }
+
+    pub fn shrink_cache(&self, _: u64) -> bool {
+        match *self {}
+    }
+
+    pub fn spare(&self, _: &str) {
+        match *self {}
+    }
+
     pub fn cached(&self) -> Vec<String> {
         match *self {}
     }
