@@ -351,6 +351,17 @@ impl Cluster {
         Ok(plan::all(state, &self.availability(), plan::STEPS_MAX))
     }
 
+    /// Says in words what would be deleted to make room for the moves that follow a command.
+    ///
+    /// # Errors
+    /// The node is shutting down.
+    pub async fn shortened_by(&self, command: MetaCommand) -> Result<Vec<String>, AdminError> {
+        let (state, nodes) = (self.state(), self.availability());
+        // With many shards, this plans thousands of steps.
+        let told = tokio::task::spawn_blocking(move || plan::shortened_by(command, &state, &nodes));
+        told.await.map_err(|error| AdminError(error.to_string()))
+    }
+
     /// The configured number of copies.
     pub fn asked_copies(&self) -> Copies {
         self.state().asked_copies

@@ -9,9 +9,8 @@ use tallymesh_storage::disk::Space;
 use tallymesh_supervision::Context;
 
 use super::plan::{self, NodeAvailability};
-use crate::meta::MetaCommand;
+use crate::Cluster;
 use crate::services::room::{Capacity, Room, Size};
-use crate::{AdminError, Cluster};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -81,17 +80,6 @@ impl Cluster {
         let is_placed = |shard: ShardId| state.shards_of(me).any(|placed| placed == shard.0);
         self.replicas().iter().any(|(shard, _)| !is_placed(*shard))
             || plan::is_provisional(&state, &self.availability())
-    }
-
-    /// Says in words what would be deleted to make room for the moves that follow a command.
-    ///
-    /// # Errors
-    /// The node is shutting down.
-    pub async fn shortened_by(&self, command: MetaCommand) -> Result<Vec<String>, AdminError> {
-        let (state, nodes) = (self.state(), self.availability());
-        // With many shards, this plans thousands of steps.
-        let told = tokio::task::spawn_blocking(move || plan::shortened_by(command, &state, &nodes));
-        told.await.map_err(|error| AdminError(error.to_string()))
     }
 
     /// What `/health` says about replicas that do not fit.
