@@ -65,6 +65,7 @@ export const clusterSchema = z.object({
     .object({
       place: z.string(),
       last_stored: z.string().nullable(),
+      cached_bytes: z.number().default(0),
       failure: z.string().nullable(),
     })
     .nullable(),

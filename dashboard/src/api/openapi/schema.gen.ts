@@ -3289,6 +3289,11 @@ export interface components {
             watermark: string | null;
         };
         ClusterStore: {
+            /**
+             * Format: int64
+             * @description Size of the store's files that this node has cached (`lake.warm`).
+             */
+            cached_bytes: number;
             /** @description Why files currently cannot be stored. Null if the store is working. */
             failure: string | null;
             /**

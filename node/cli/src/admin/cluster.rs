@@ -2,7 +2,7 @@
 
 mod actors;
 mod certs;
-mod history;
+pub(super) mod history;
 mod losses;
 mod lost_nodes;
 mod moves;

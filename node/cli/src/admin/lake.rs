@@ -6,6 +6,7 @@ pub(crate) mod repair;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use super::cluster::history::{cached, last_written, left_out, oldest_of};
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, Table, print_json, print_line, size};
 
@@ -64,6 +65,9 @@ pub async fn run(args: LakeArgs) -> Result<(), CliError> {
         return print_json(&status);
     }
     as_table(&status).print(args.output.format)?;
+    if let Some(note) = shards_left_out(&status) {
+        eprintln!("{note}");
+    }
     if let Some(bytes) = status["staying_bytes"].as_u64().filter(|bytes| *bytes > 0) {
         eprintln!(
             "{} of the hot windows are still being counted, and stay whatever lake.hot says",
@@ -73,20 +77,8 @@ pub async fn run(args: LakeArgs) -> Result<(), CliError> {
     if let Some(files) = status["files_to_rewrite"].as_u64().filter(|files| *files > 0) {
         eprintln!("files that still hold deleted or replaced rows, and will be rewritten: {files}");
     }
-    if let Some(store) = status["store"].as_object() {
-        let text = |name: &str| store.get(name).and_then(Value::as_str);
-        eprintln!(
-            "store: {}, last written {}",
-            text("place").unwrap_or_default(),
-            text("last_stored").unwrap_or("never by this node")
-        );
-        eprintln!(
-            "{} waiting to be uploaded",
-            size(status["backlog_bytes"].as_u64().unwrap_or_default())
-        );
-        if let Some(failure) = text("failure") {
-            eprintln!("it cannot be written to at the moment: {failure}");
-        }
+    for note in store_notes(&status) {
+        eprintln!("{note}");
     }
     for table in status["tables"].as_array().into_iter().flatten() {
         let text = |name: &str| table[name].as_str();
@@ -227,14 +219,34 @@ fn summary(cluster: &Value) -> Value {
         "files_to_rewrite": of_shards("files_to_rewrite"),
         "raw": events,
         "backlog_bytes": backlog,
+        "shards": shards.len(),
         "unknown_shards": unknown,
         "store": store,
         "tables": cluster["tables"]
     })
 }
 
+fn shards_left_out(status: &Value) -> Option<String> {
+    left_out(status["unknown_shards"].as_u64()? as usize, status["shards"].as_u64()? as usize)
+}
+
+fn store_notes(status: &Value) -> Vec<String> {
+    let store = &status["store"];
+    let Some(place) = store["place"].as_str() else { return Vec::new() };
+    let waiting = status["backlog_bytes"].as_u64().unwrap_or_default();
+    let mut notes = vec![
+        format!("store: {place}, {}", last_written(store["last_stored"].as_str())),
+        format!("{} waiting to be uploaded", size(waiting)),
+    ];
+    notes.extend(store["cached_bytes"].as_u64().and_then(cached));
+    if let Some(failure) = store["failure"].as_str() {
+        notes.push(format!("it cannot be written to at the moment: {failure}"));
+    }
+    notes
+}
+
 fn as_table(status: &Value) -> Table {
-    let mut table = Table::new(["tier", "where", "what", "rows", "bytes", "since"]);
+    let mut table = Table::new(["tier", "where", "what", "rows", "bytes", "oldest", "meaning"]);
     for (at, (name, place)) in TIERS.iter().enumerate() {
         for (of, what) in [("tiers", "windows"), ("raw", "events")] {
             let tier = &status[of][at];
@@ -245,6 +257,7 @@ fn as_table(status: &Value) -> Table {
                 tier[what].clone(),
                 tier["bytes"].clone(),
                 tier["from"].clone(),
+                json!(tier["from"].is_string().then(|| oldest_of(name, what))),
             ]);
         }
     }
@@ -275,20 +288,30 @@ mod tests {
         };
         let mut cluster = json!({
             "shards": [shard(3), shard(2), {"tiers": null}],
-            "history_store": {"place": "s3://bucket"}
+            "history_store": {"place": "s3://bucket", "cached_bytes": 2_048}
         });
         let status = summary(&cluster);
         assert_eq!((&status["backlog_bytes"], &status["unknown_shards"]), (&json!(120), &json!(1)));
         assert_eq!(status["staying_bytes"], 60);
         assert_eq!(status["files_to_rewrite"], 4);
+        assert!(shards_left_out(&status).expect("a note").contains("without 1 of 3 shards"));
+        assert_eq!(shards_left_out(&summary(&json!({"shards": [shard(1)]}))), None);
+        assert_eq!(
+            store_notes(&status),
+            [
+                "store: s3://bucket, nothing written since this node started",
+                "120 B waiting to be uploaded",
+                "2.0 KiB cached on this node (lake.warm)"
+            ]
+        );
         let csv = as_table(&status).to_csv();
         let rows: Vec<&str> = csv.lines().skip(1).take(3).collect();
         assert_eq!(
             rows,
             [
-                "hot,memory and mapped files,windows,20,200,2026-01-02T00:00:00Z",
-                "hot,memory and mapped files,events,40,400,2026-01-02T00:00:00Z",
-                "warm,files beside the shards,windows,4,40,2026-01-02T00:00:00Z"
+                "hot,memory and mapped files,windows,20,200,2026-01-02T00:00:00Z,block begins",
+                "hot,memory and mapped files,events,40,400,2026-01-02T00:00:00Z,event arrived",
+                "warm,files beside the shards,windows,4,40,2026-01-02T00:00:00Z,file begins"
             ]
         );
         cluster["history_store"] = Value::Null;

@@ -155,19 +155,30 @@ fn unknown_property(parameter: &str, name: &str, events: &[FoundEvent]) -> Probl
     let properties: Vec<Map<String, Value>> =
         properties.filter_map(|json| serde_json::from_str(json.get()).ok()).collect();
     let is_nested = |value: &Value| value.is_array() || value.is_object();
-    if properties.iter().any(|of_event| of_event.get(asked).is_some_and(is_nested)) {
+    let holds_nested =
+        |name: &str| properties.iter().any(|of_event| of_event.get(name).is_some_and(is_nested));
+    if holds_nested(asked) {
         return refused(format!(
             "`{asked}` holds lists or objects, and queries read only texts, numbers and booleans: \
              use SQL, or `search` to find events"
         ));
     }
+    let mut parents = asked.match_indices(['.', '[']).map(|(at, _)| asked.split_at(at).0);
+    if let Some(parent) = parents.find(|parent| holds_nested(parent)) {
+        return refused(format!(
+            "`{parent}` holds lists or objects, and queries cannot look inside them: read \
+             `{asked}` with SQL, or send it as a property of its own"
+        ));
+    }
     let members = properties.into_iter().flatten();
-    let names: BTreeSet<String> =
-        members.filter(|(_, value)| !value.is_null()).map(|(name, _)| name).collect();
+    let names: BTreeSet<String> = members
+        .filter(|(_, value)| !value.is_null() && !is_nested(value))
+        .map(|(name, _)| name)
+        .collect();
     let list =
         names.iter().take(NAMES_SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     let there = if list.is_empty() {
-        "they have no properties".to_owned()
+        "they have no properties that queries can read".to_owned()
     } else {
         format!("some have {list}")
     };

@@ -23,6 +23,7 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
   );
   const waiting = backlog(state);
   const toRewrite = filesToRewrite(state.shards);
+  const unknown = state.shards.filter((shard) => !shard.tiers).length;
   return (
     <>
       <table className="tabular w-full text-xs" aria-label="Windows and events by tier">
@@ -48,11 +49,21 @@ export function Tiers({ state, tz }: { state: Cluster; tz: string }) {
           ))}
         </tbody>
       </table>
+      {unknown > 0 ? (
+        <p className="mt-2 text-xs text-warn">
+          {`Totals are without ${unknown} of ${count(state.shards.length, "shard", "shards")}, for which this node has no data.`}
+        </p>
+      ) : null}
       {store ? (
         <p className={`mt-2 text-xs break-words ${store.failure ? "text-bad" : "text-muted"}`}>
           {store.failure
             ? `Writing to ${store.place} fails, so files wait beside the shards: ${store.failure}`
             : `Files go to ${store.place}${store.last_stored ? `, the last one ${moment(Date.parse(store.last_stored), tz)}` : ""}${waiting > 0 ? `; ${size(waiting)} wait for it` : ""}`}
+        </p>
+      ) : null}
+      {store && store.cached_bytes > 0 ? (
+        <p className="mt-2 text-xs text-muted">
+          {`${size(store.cached_bytes)} cached on this node (lake.warm)`}
         </p>
       ) : null}
       {toRewrite > 0 ? (

@@ -28,7 +28,7 @@ it("adds up what shards have in each tier, and leaves out those that nobody has 
     { name: "cold", of: "windows", bytes: 0, rows: 0, from: null },
     { name: "cold", of: "events", bytes: 0, rows: 0, from: null },
   ]);
-  const store = { place: "s3://bucket", last_stored: null, failure: null };
+  const store = { place: "s3://bucket", last_stored: null, failure: null, cached_bytes: 0 };
   expect([store, null].map((history_store) => backlog({ shards, history_store }))).toEqual([60, 0]);
   expect(filesToRewrite(shards)).toBe(3);
 });

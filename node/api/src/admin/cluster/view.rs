@@ -95,13 +95,20 @@ struct ClusterStore {
     /// Why files currently cannot be stored. Null if the store is working.
     #[schema(required)]
     failure: Option<String>,
+    /// Size of the store's files that this node has cached (`lake.warm`).
+    cached_bytes: u64,
 }
 
 impl ClusterStore {
     fn of(app: &App) -> Option<Self> {
-        let HistoryStatus { place, stored_ms, failure, .. } =
+        let HistoryStatus { place, stored_ms, failure, shelf_bytes, .. } =
             app.router.local().history_status().filter(|status| !status.place.is_empty())?;
-        Some(Self { place, last_stored: stored_ms.map(rfc3339), failure })
+        Some(Self {
+            place,
+            last_stored: stored_ms.map(rfc3339),
+            failure,
+            cached_bytes: shelf_bytes,
+        })
     }
 }
 

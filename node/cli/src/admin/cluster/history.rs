@@ -1,4 +1,5 @@
-//! The part of `tallymesh cluster status` that shows where history is stored.
+//! The part of `tallymesh cluster status` that shows where history is stored, and the wording that
+//! `tallymesh lake status` shares with it.
 
 use super::view::{Cluster, Store, Tier, Tiers};
 use crate::output::paint::Paint;
@@ -10,18 +11,20 @@ struct Total {
     bytes: u64,
     windows: u64,
     events: u64,
-    /// Time of the oldest data.
-    from: Option<String>,
+    /// The oldest time, and what it is the time of.
+    from: Option<(String, &'static str)>,
 }
 
 impl Total {
-    fn of<'a>(tiers: impl Iterator<Item = &'a Tier>) -> Self {
+    fn of<'a>(name: &str, tiers: impl Iterator<Item = &'a Tier>) -> Self {
         let mut total = Self::default();
         for Tier { bytes, windows, from, raw } in tiers {
             total.bytes += bytes + raw.bytes;
             total.windows += windows;
             total.events += raw.events;
-            total.from = total.from.into_iter().chain(from.clone()).chain(raw.from.clone()).min();
+            let windows_from = from.clone().map(|at| (at, oldest_of(name, "windows")));
+            let events_from = raw.from.clone().map(|at| (at, oldest_of(name, "events")));
+            total.from = total.from.into_iter().chain(windows_from).chain(events_from).min();
         }
         total
     }
@@ -32,11 +35,13 @@ impl Total {
 pub fn history(cluster: &Cluster, paint: Paint) -> String {
     let tiers: Vec<&Tiers> =
         cluster.shards.iter().filter_map(|shard| shard.tiers.as_ref()).collect();
-    let of = |tier: fn(&Tiers) -> &Tier| Total::of(tiers.iter().map(|tiers| tier(tiers)));
+    let of = |name: &str, tier: fn(&Tiers) -> &Tier| {
+        Total::of(name, tiers.iter().map(|tiers| tier(tiers)))
+    };
     let totals = [
-        ("memory", of(|tiers| &tiers.hot)),
-        ("files here", of(|tiers| &tiers.warm)),
-        ("store", of(|tiers| &tiers.cold)),
+        ("memory", of("hot", |tiers| &tiers.hot)),
+        ("files here", of("warm", |tiers| &tiers.warm)),
+        ("store", of("cold", |tiers| &tiers.cold)),
     ];
     let waiting = totals[1].1.bytes;
     let mut lines = Vec::new();
@@ -47,15 +52,18 @@ pub fn history(cluster: &Cluster, paint: Paint) -> String {
             grouped(&windows.to_string()),
             grouped(&events.to_string())
         );
-        let since = from.as_ref().map(|from| format!(", since {from}")).unwrap_or_default();
-        lines.push(printable(&format!("{place:<10}  {:>8}   {rows}{since}", size(*bytes))));
+        let oldest =
+            from.as_ref().map(|(at, what)| format!(", oldest {what} {at}")).unwrap_or_default();
+        lines.push(printable(&format!("{place:<10}  {:>8}   {rows}{oldest}", size(*bytes))));
     }
-    if let Some(Store { place, last_stored, failure }) = &cluster.history_store {
-        let last = last_stored.as_ref().map_or_else(
-            || "nothing written since this node started".to_owned(),
-            |at| format!("last written {at}"),
-        );
+    if !tiers.is_empty() || cluster.history_store.is_some() {
+        let all = cluster.shards.len();
+        lines.extend(left_out(all - tiers.len(), all).map(|note| paint.yellow(&note)));
+    }
+    if let Some(Store { place, last_stored, failure, cached_bytes }) = &cluster.history_store {
+        let last = last_written(last_stored.as_deref());
         lines.push(printable(&format!("{place}: {last}, {} waiting", size(waiting))));
+        lines.extend(cached(*cached_bytes));
         // The failure is among the warnings, unless the node is too old to send any.
         lines.extend(failure.as_ref().filter(|_| cluster.warnings.is_empty()).map(|why| {
             paint.yellow(&printable(&format!("it cannot be written to at the moment: {why}")))
@@ -63,6 +71,32 @@ pub fn history(cluster: &Cluster, paint: Paint) -> String {
     }
     let head = |at: usize| if at == 0 { "\n    HISTORY " } else { "            " };
     lines.iter().enumerate().map(|(at, line)| format!("{}{line}\n", paint.dim(head(at)))).collect()
+}
+
+/// Says what a tier's oldest time is of: a block or a file may begin well before its first row.
+pub fn oldest_of(tier: &str, rows: &str) -> &'static str {
+    match (tier, rows) {
+        ("hot", "events") => "event arrived",
+        ("hot", _) => "block begins",
+        _ => "file begins",
+    }
+}
+
+pub fn left_out(unknown: usize, shards: usize) -> Option<String> {
+    (unknown > 0).then(|| {
+        format!("totals are without {unknown} of {shards} shards, for which this node has no data")
+    })
+}
+
+pub fn last_written(at: Option<&str>) -> String {
+    at.map_or_else(
+        || "nothing written since this node started".to_owned(),
+        |at| format!("last written {at}"),
+    )
+}
+
+pub fn cached(bytes: u64) -> Option<String> {
+    (bytes > 0).then(|| format!("{} cached on this node (lake.warm)", size(bytes)))
 }
 
 #[cfg(test)]
@@ -93,13 +127,19 @@ mod tests {
         let text = history(&cluster, Paint::NONE);
         assert_eq!(
             text,
-            "\n    HISTORY memory       4.0 MiB   1,200 windows, 1,800 events, since \
+            "\n    HISTORY memory       4.0 MiB   1,200 windows, 1,800 events, oldest block begins \
              2026-12-01T00:00:00Z
-            files here   2.0 KiB   1,200 windows, 1,800 events, since 2026-01-01T00:00:00Z\n"
+            files here   2.0 KiB   1,200 windows, 1,800 events, oldest file begins \
+             2026-01-01T00:00:00Z
+            totals are without 2 of 4 shards, for which this node has no data\n"
         );
         let failure = Some("403 Forbidden".to_owned());
-        cluster.history_store =
-            Some(Store { place: "s3://bucket".to_owned(), last_stored: None, failure });
+        cluster.history_store = Some(Store {
+            place: "s3://bucket".to_owned(),
+            last_stored: None,
+            failure,
+            cached_bytes: 463 << 10,
+        });
         let text = history(&cluster, Paint::NONE);
         assert!(
             text.contains(
@@ -107,6 +147,7 @@ mod tests {
             ),
             "{text}"
         );
+        assert!(text.contains("463 KiB cached on this node (lake.warm)\n"), "{text}");
         assert!(text.ends_with("it cannot be written to at the moment: 403 Forbidden\n"), "{text}");
         let trouble = "history cannot be written to s3://bucket: 403 Forbidden".to_owned();
         assert!(cluster.troubles().contains(&trouble), "--check fails");

@@ -34,6 +34,8 @@ pub struct Store {
     pub last_stored: Option<String>,
     /// Why the store cannot be written to at the moment.
     pub failure: Option<String>,
+    /// Size of the store's files that the answering node has cached.
+    pub cached_bytes: u64,
 }
 
 /// Where the windows and raw events of a shard are stored.

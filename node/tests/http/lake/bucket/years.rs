@@ -26,7 +26,7 @@ struct Years {
     lake: TempDir,
 }
 
-/// The running node, which caches nothing, and the keys that it has requested.
+/// The running node, which caches nothing by default, and the keys that it has requested.
 struct Reader {
     running: Running,
     requested: watch::Receiver<Vec<String>>,
@@ -58,6 +58,10 @@ impl Years {
     }
 
     async fn start(&self, at_once: usize) -> Reader {
+        self.start_with(at_once, "lake.warm=0B").await
+    }
+
+    async fn start_with(&self, at_once: usize, cache: &str) -> Reader {
         let (keys, requested) = watch::channel(Vec::<String>::new());
         let on_download = move |key: String| async move {
             if key.contains("/events/data/") {
@@ -72,7 +76,7 @@ impl Years {
         };
         let url = read_only(self.lake.path().to_owned(), on_download).await;
         let program = format!("sql.program={}", sql::program().unwrap_or_default().display());
-        Reader { running: serve(&self.node, &url, &[&program, "lake.warm=0B"]), requested }
+        Reader { running: serve(&self.node, &url, &[&program, cache]), requested }
     }
 }
 
@@ -176,4 +180,13 @@ async fn audits_and_deletions_read_ahead() {
         while reader.ask(&both, None).await["data"].as_array().map(Vec::len) != Some(2) {}
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_view_says_how_much_is_cached() {
+    let years = Years::new().await;
+    let reader = years.start_with(1, "lake.warm=64MiB").await;
+    reader.ask(&format!("/v1/events?{RANGE}&limit=2"), None).await;
+    let store = reader.ask("/v1/cluster", None).await["history_store"].take();
+    assert!(store["cached_bytes"].as_u64() > Some(0), "{store}");
 }

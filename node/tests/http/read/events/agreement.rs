@@ -86,6 +86,18 @@ async fn a_property_that_is_rare_or_comes_from_a_definition_is_no_mistake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_path_into_an_object_is_explained_and_the_object_is_not_suggested() {
+    let node = TestNode::start_with(|_| {}).await;
+    send(&node, [json!({"event": "buy", "properties": {"cart": {"n": 2}}})]).await;
+    for (name, why) in [("cart.n", "read `cart.n` with SQL"), ("carts", "has `carts`")] {
+        let path = format!("/v1/query?metric=buy&range=1h&group_by=properties.{name}");
+        let problem = node.get(&path).await.body;
+        assert!(problem["detail"].to_string().contains(why), "{problem}");
+        assert!(problem["did_you_mean"].is_null(), "{problem}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn people_by_too_many_pages_are_incomplete_but_only_for_the_time_that_has_them() {
     let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
     let now_ms = node.node().app().now_ms();
