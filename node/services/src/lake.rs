@@ -51,6 +51,7 @@ use tokio::time::Instant;
 use crate::config;
 use crate::config::tables::{TABLES, TableName};
 use disk_budget::DiskBudget;
+pub(crate) use disk_budget::unshared_bytes;
 use maintenance::Maintenance;
 pub(crate) use store::InOrder;
 pub use store::StoreListing;
@@ -394,11 +395,10 @@ impl HistoryReader for History {
 
     fn shrink_cache(&self, bytes: u64) {
         let Some(store) = &self.store else { return };
-        if store.shrink_cache(bytes) {
+        for name in store.shrink_cache(bytes) {
             // An open file holds on to its disk space, or to memory if it could not be cached.
-            let cached: BTreeSet<String> = store.cached().into_iter().collect();
-            self.open.keep_only(|name| cached.contains(name));
-            self.open_events.keep_only(|name| cached.contains(name));
+            self.open.forget(&name);
+            self.open_events.forget(&name);
         }
     }
 

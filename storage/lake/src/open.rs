@@ -75,11 +75,6 @@ impl<F: OpenFile> OpenCache<F> {
         Ok(open)
     }
 
-    /// Closes all files but the wanted ones.
-    pub fn keep_only(&self, is_wanted: impl Fn(&str) -> bool) {
-        self.0.lock().shrink_by(u64::MAX, is_wanted);
-    }
-
     /// Closes a file that was replaced or deleted.
     pub fn forget(&self, name: &str) {
         self.0.lock().remove(name);

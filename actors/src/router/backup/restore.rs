@@ -128,11 +128,12 @@ fn previous_attempt(options: &NodeOptions, backup: &str) -> Result<Option<Note>,
 impl Restoring {
     /// Checks that the directory is empty, or only has files of an earlier attempt with the same
     /// backup.
+    /// Returns the id of the new cluster if an earlier attempt has chosen it.
     ///
     /// # Errors
     /// Fails if the directory contains anything else, or on a disk error.
-    pub fn check(options: &NodeOptions, backup: &str) -> Result<(), StartError> {
-        previous_attempt(options, backup).map(drop)
+    pub fn check(options: &NodeOptions, backup: &str) -> Result<Option<String>, StartError> {
+        Ok(previous_attempt(options, backup)?.map(|note| note.cluster_id))
     }
 
     /// Locks the directory and prepares it for the files of the backup.

@@ -36,6 +36,7 @@ use crate::config::backup::as_path;
 use crate::config::units::ByteSize;
 use crate::config::{Config, Lake, Retention};
 use crate::lake::store::Store;
+use crate::lake::unshared_bytes;
 use crate::node::machine::{Machine, node_options};
 use crate::replay::order;
 
@@ -117,11 +118,12 @@ pub fn check(config: &Config, machine: &Machine, manifest: &Manifest) -> Result<
              cluster.shards={shards})"
         ));
     }
-    Restoring::check(&node_options(config, machine), &manifest.id).map_err(|e| e.to_string())?;
+    let (local, stored) = bytes_to_write(config, machine, manifest)?;
     let (dir, url) = (Path::new(&config.node.data_dir), config.lake.url.as_str());
-    let (all, stored) = (manifest.bytes().saturating_add(SPARE_BYTES), manifest.stored_bytes());
+    let all = local.saturating_add(stored).saturating_add(SPARE_BYTES);
     if url.is_empty() {
-        let advice = if stored > 0 { ", or set lake.url for its history" } else { "" };
+        let advice =
+            if manifest.stored_bytes() > 0 { ", or set lake.url for its history" } else { "" };
         return check_room(machine, dir, all).map_err(|why| why + advice);
     }
     // History that was in a store goes straight to the new one.
@@ -133,6 +135,22 @@ pub fn check(config: &Config, machine: &Machine, manifest: &Manifest) -> Result<
         None => {}
     }
     check_room(machine, dir, all.saturating_sub(stored))
+}
+
+/// The bytes that have yet to be written to the data directory, and to the store. An interrupted
+/// restore has written some already. Fails if the directory has anything else.
+fn bytes_to_write(
+    config: &Config,
+    machine: &Machine,
+    manifest: &Manifest,
+) -> Result<(u64, u64), String> {
+    let stored = if config.lake.url.is_empty() { 0 } else { manifest.stored_bytes() };
+    let local = manifest.bytes().saturating_sub(stored);
+    let begun = Restoring::check(&node_options(config, machine), &manifest.id);
+    let Some(cluster) = begun.map_err(|e| e.to_string())? else { return Ok((local, stored)) };
+    let here = unshared_bytes(Path::new(&config.node.data_dir).join("shards"));
+    let there = as_path(&config.lake.url).map_or(0, |store| unshared_bytes(store.join(cluster)));
+    Ok((local.saturating_sub(here), stored.saturating_sub(there)))
 }
 
 /// The directory or, if it does not exist yet, its nearest parent that does.
@@ -180,7 +198,7 @@ pub async fn forecast(
     }
     Ok(Forecast {
         expired: retention::expired(&kept, &shards, machine.clock.wall_ms()),
-        exceeded: limits::exceeded(config, machine, manifest, &shards),
+        exceeded: limits::exceeded(config, machine, manifest, &shards)?,
     })
 }
 

@@ -502,7 +502,7 @@ impl DiskBudget {
 }
 
 /// Total size in bytes of the files in a folder that have no other hard link.
-fn unshared_bytes(dir: PathBuf) -> u64 {
+pub(crate) fn unshared_bytes(dir: PathBuf) -> u64 {
     let (mut bytes, mut folders) = (0, vec![dir]);
     while let Some(folder) = folders.pop() {
         // Files may be deleted meanwhile.

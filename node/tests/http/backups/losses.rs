@@ -1,8 +1,10 @@
 //! What a restored cluster would lose to its retention or its disk limits, and how to keep it.
 
+use std::sync::Arc;
+
 use serde_json::json;
 use tallymesh_node::backup::place::Place;
-use tallymesh_node::backup::restore::{Choices, forecast, restore};
+use tallymesh_node::backup::restore::{Choices, check, forecast, restore};
 use tallymesh_node::backup::vault::{Vault, list};
 use tallymesh_node::backup::writer::Progress;
 use tallymesh_node::boot::Machine;
@@ -11,7 +13,7 @@ use tallymesh_node::config::units::{Keep, Period};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
 use super::{at, back_up};
-use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
+use crate::http::harness::{ForwardClock, TestNode, TightDisk, in_time, pause};
 use crate::http::process::program;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,4 +95,27 @@ async fn a_restore_names_the_disk_limits_that_it_exceeds_and_goes_on() {
         assert!(is_ok && !told.contains("as usual"), "{told}");
         assert!(told.contains("disk_max=1%") && told.contains("journeys_max=1%"), "{told}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_restore_needs_room_only_for_the_rest() {
+    let node = TestNode::start().await;
+    assert!(node.post_json("/v1/events", &json!({"event": "buy"})).await.is_ok());
+    let url = node.dir().join("backups").display().to_string();
+    back_up(&node, json!({"url": url})).await;
+    let place = Place::open(&url).expect("opens");
+    let found = list(&place).await.expect("lists").pop().expect("there is one");
+    let vault = Vault::new(&place, &found.cluster);
+    let mut manifest = vault.read(&found.id).await.expect("reads");
+    let free_bytes = Arc::new((manifest.bytes() + (64 << 20) - 1).into());
+    let tight = Machine { disk: Arc::new(TightDisk { free_bytes }), ..Machine::this_one() };
+    let config = at(&node, &node.dir().join("new"));
+    assert!(check(&config, &tight, &manifest).is_err_and(|why| why.contains("another disk")));
+
+    // This attempt fails after the files of a shard have been written.
+    manifest.shards[0].events += 1;
+    let (choices, progress) = (Choices::default(), Progress::default());
+    let attempt = restore(&config, &node.machine, &vault, &manifest, &choices, &progress);
+    assert!(Box::pin(attempt).await.is_err());
+    assert_eq!(check(&config, &tight, &manifest), Ok(()));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -34,8 +34,8 @@ pub(super) struct DiskCache {
     spared: Mutex<BTreeSet<String>>,
     /// The space that the cache leaves free on its disk.
     free_bytes_min: AtomicU64,
-    /// Whether space was short since the last [`Lake::shrink_cache`].
-    was_short: AtomicBool,
+    /// Files that were deleted or not kept for lack of space since the last [`Lake::shrink_cache`].
+    displaced: Mutex<BTreeSet<String>>,
 }
 
 impl Lake {
@@ -47,9 +47,9 @@ impl Lake {
     }
 
     /// Deletes cached files until `bytes` can be written without using the space that is to be left
-    /// free. Returns whether space is short, or has been since the last call.
-    pub fn shrink_cache(&self, bytes: u64) -> bool {
-        self.cache.as_ref().is_some_and(|cache| cache.shrink(bytes))
+    /// free. Returns the files that have found no room since the last call.
+    pub fn shrink_cache(&self, bytes: u64) -> Vec<String> {
+        self.cache.as_ref().map(|cache| cache.shrink(bytes)).unwrap_or_default()
     }
 
     /// Keeps the cached copy of a file that the store has lost, even if space is short, until the
@@ -65,6 +65,10 @@ fn cached_name(name: &str) -> String {
     name.replace('/', "+")
 }
 
+fn stored_name(cached_name: &str) -> String {
+    cached_name.replace('+', "/")
+}
+
 impl DiskCache {
     /// Opens the cache with the files that it had before, as far as they still fit.
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf, bytes_max: u64) -> io::Result<Self> {
@@ -76,7 +80,7 @@ impl DiskCache {
             undeleted: Mutex::default(),
             spared: Mutex::default(),
             free_bytes_min: AtomicU64::new(0),
-            was_short: AtomicBool::new(false),
+            displaced: Mutex::default(),
         };
         for name in cache.disk.list(&cache.dir)? {
             if name.ends_with(PARTIAL) {
@@ -101,7 +105,7 @@ impl DiskCache {
 
     /// The names of the cached files, as in the store.
     pub fn names(&self) -> Vec<String> {
-        self.files.lock().names().map(|name| name.replace('+', "/")).collect()
+        self.files.lock().names().map(stored_name).collect()
     }
 
     /// `None` if the file is not cached. Fails if it is, but cannot be read now.
@@ -122,7 +126,11 @@ impl DiskCache {
     pub fn keep(&self, name: &str, bytes: &[u8]) {
         let (name, mut files) = (cached_name(name), self.files.lock());
         self.spared.lock().remove(&name);
-        if files.get(&name).is_some() || !self.make_room(&mut files, bytes.len() as u64) {
+        if files.get(&name).is_some() {
+            return;
+        }
+        if !self.make_room(&mut files, bytes.len() as u64) {
+            self.displaced.lock().insert(name);
             return;
         }
         // If the cache is at its own limit, these go last.
@@ -141,9 +149,9 @@ impl DiskCache {
         }
     }
 
-    fn shrink(&self, bytes: u64) -> bool {
+    fn shrink(&self, bytes: u64) -> Vec<String> {
         self.make_room(&mut self.files.lock(), bytes);
-        self.was_short.swap(false, Ordering::Relaxed)
+        std::mem::take(&mut *self.displaced.lock()).iter().map(|name| stored_name(name)).collect()
     }
 
     /// Returns whether the disk now has room for `bytes` more.
@@ -153,9 +161,9 @@ impl DiskCache {
         if lacking == 0 {
             return true;
         }
-        self.was_short.store(true, Ordering::Relaxed);
         let dropped = files.shrink_by(lacking, |name| self.spared.lock().contains(name));
         dropped.iter().for_each(|old| self.remove(old));
+        self.displaced.lock().extend(dropped);
         // A file that is still mapped frees nothing yet.
         self.free_bytes(files) >= needed
     }
@@ -234,17 +242,17 @@ mod tests {
         assert_eq!(cache.names(), ["d", "c", "b"]);
         cache.keep("large", &[0; 61]);
         assert_eq!(cache.read("large"), Ok(None));
-        assert!(cache.shrink(0), "the shortage is reported");
-        assert!(!cache.shrink(0), "but only once");
+        assert_eq!(cache.shrink(0), ["a", "b", "c", "d", "large"]);
+        assert_eq!(cache.shrink(0), [""; 0], "each is reported once");
     }
 
     #[test]
     fn the_cache_gives_way_to_other_files() {
         let (disk, cache) = full_cache();
         disk.put(&PathBuf::from("/other"), &[0; 10]);
-        assert!(cache.shrink(0));
+        assert_eq!(cache.shrink(0), ["a"]);
         assert_eq!(cache.names(), ["c", "b"]);
-        assert!(cache.shrink(30));
+        assert_eq!(cache.shrink(30), ["b"]);
         assert_eq!(cache.names(), ["c"]);
         assert_eq!(disk.files().len(), 2);
     }

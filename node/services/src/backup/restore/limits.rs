@@ -6,7 +6,7 @@ use std::path::Path;
 use tallymesh_storage::disk::Space;
 use tallymesh_storage::shard::backup::Extent;
 
-use super::{SPARE_BYTES, disk_of, existing};
+use super::{SPARE_BYTES, bytes_to_write, disk_of, existing};
 use crate::backup::manifest::Manifest;
 use crate::config::Config;
 use crate::config::backup::as_path;
@@ -22,7 +22,8 @@ pub(super) fn exceeded(
     machine: &Machine,
     manifest: &Manifest,
     shards: &[Extent],
-) -> Vec<String> {
+) -> Result<Vec<String>, String> {
+    let (to_node, to_store) = bytes_to_write(config, machine, manifest)?;
     let (dir, lake) = (Path::new(&config.node.data_dir), &config.lake);
     let space_at = |dir: &Path| machine.disk.space(existing(dir)).ok();
     let (space, store, stored) = (space_at(dir), as_path(&lake.url), manifest.stored_bytes());
@@ -30,10 +31,10 @@ pub(super) fn exceeded(
         || store.is_some_and(|store| disk_of(machine, store) == disk_of(machine, dir));
     let (history, history_space, written) = if is_all_here {
         let local: u64 = shards.iter().map(|shard| shard.history_bytes).sum();
-        (local + stored, space, manifest.bytes())
+        (local + stored, space, to_node + to_store)
     } else {
         // What is too much for the node's disk moves to the store, and is not deleted.
-        (stored, store.and_then(space_at), manifest.bytes().saturating_sub(stored))
+        (stored, store.and_then(space_at), to_node)
     };
     let rows = shards.iter().map(|shard| shard.journeys_bytes).sum();
     let lines = [
@@ -41,7 +42,7 @@ pub(super) fn exceeded(
         over_share("journey rows", rows, space, "lake.journeys_max", lake.journeys_max),
         space.and_then(|space| nearly_full(config, space, written)),
     ];
-    lines.into_iter().flatten().collect()
+    Ok(lines.into_iter().flatten().collect())
 }
 
 fn over_share(

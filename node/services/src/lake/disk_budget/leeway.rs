@@ -20,8 +20,10 @@ const FREE_MIN: u64 = 10;
 /// Data that has grown to its limit hovers around its share. If it takes this many times as much,
 /// the setting, the disk or the fleet has probably changed.
 const GRACE_LOAD_MIN: f64 = 1.1;
-/// A grace needs room for this many more checks, at the rate at which the disk is filling.
+/// A grace needs room for this many more checks, at the rate at which the disk keeps filling.
 const GRACE_CHECKS_MIN: u64 = 10;
+/// The same for a single burst, such as a replica that has arrived.
+const BURST_CHECKS_MIN: u64 = 2;
 
 /// Puts off the deletion of a large excess, so that a mistake can be undone.
 #[derive(Default)]
@@ -29,8 +31,9 @@ pub(super) struct Grace {
     setting: &'static str,
     share: f64,
     length_ms: i64,
-    /// The free bytes at the last check.
+    /// The free bytes at the last check, and by how much they had fallen since the one before.
     free_bytes: u64,
+    filled_bytes: u64,
     /// The percentage of the disk that the data takes, while that is far above its share.
     percent: Option<f64>,
     /// When the grace for this excess ends, in UTC milliseconds.
@@ -48,10 +51,11 @@ impl Grace {
     /// Records a check that has found `bytes` of data on a disk.
     fn note(&mut self, bytes: u64, space: Space, is_short: bool) {
         let filled_bytes = self.free_bytes.saturating_sub(space.free_bytes);
-        let expected_bytes = filled_bytes.saturating_mul(GRACE_CHECKS_MIN);
+        let steady_bytes = filled_bytes.min(self.filled_bytes).saturating_mul(GRACE_CHECKS_MIN);
+        let expected_bytes = steady_bytes.max(filled_bytes.saturating_mul(BURST_CHECKS_MIN));
         let soon = Space { free_bytes: space.free_bytes.saturating_sub(expected_bytes), ..space };
         let part = bytes as f64 / space.total_bytes as f64;
-        self.free_bytes = space.free_bytes;
+        (self.free_bytes, self.filled_bytes) = (space.free_bytes, filled_bytes);
         self.percent = (part > self.share * GRACE_LOAD_MIN).then(|| (100.0 * part).ceil());
         if self.percent.is_none() {
             (self.until_ms, self.warning) = (None, None);

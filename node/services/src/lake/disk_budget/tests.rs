@@ -158,5 +158,7 @@ fn each_large_excess_has_a_day_of_grace() {
 #[test]
 fn there_is_no_grace_on_a_disk_that_is_full_or_fills_fast() {
     assert_eq!(put_off([(0, 700, 901)]), [false]);
-    assert_eq!(put_off([(0, 600, 600), (0, 650, 50), (0, 650, 1)]), [true, false, false]);
+    assert_eq!(put_off([(0, 600, 600), (0, 750, 150)]), [true, false]);
+    let steadily = [(0, 600, 600), (0, 650, 50), (0, 700, 50), (0, 700, 1)];
+    assert_eq!(put_off(steadily), [true, true, false, false]);
 }

@@ -59,7 +59,7 @@ impl Store {
         self.0.leave_free(bytes);
     }
 
-    pub fn shrink_cache(&self, bytes: u64) -> bool {
+    pub fn shrink_cache(&self, bytes: u64) -> Vec<String> {
         self.0.shrink_cache(bytes)
     }
 

@@ -42,7 +42,7 @@ impl Store {
         match *self {}
     }
 
-    pub fn shrink_cache(&self, _: u64) -> bool {
+    pub fn shrink_cache(&self, _: u64) -> Vec<String> {
         match *self {}
     }
 
