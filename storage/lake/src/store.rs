@@ -13,6 +13,7 @@ mod explain;
 mod listing;
 mod repair;
 mod staged;
+mod stalls;
 
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
@@ -28,7 +29,7 @@ use parking_lot::Mutex;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::disk::Disk;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::is_whole;
 use bucket::Bucket;
@@ -37,6 +38,7 @@ use cache::DiskCache;
 use downloads::{Downloads, SLOW_DOWNLOAD, download};
 pub use error::LakeError;
 use error::{ARCHIVED, DENIED, NO_BUCKET};
+use stalls::Stalls;
 
 /// Timeout for a request to the store, including retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,6 +65,7 @@ pub struct Lake {
     in_place: Option<PathBuf>,
     cache: Option<Arc<DiskCache>>,
     downloads: Arc<Downloads>,
+    stalls: Arc<Stalls>,
     /// When an upload last took more than half of [`CALL_TIMEOUT`].
     slow_upload_at: Arc<Mutex<Option<Instant>>>,
 }
@@ -141,8 +144,19 @@ impl Lake {
         let parts = prefix.split('/').filter(|part| !part.is_empty()).map(PathPart::parse);
         let prefix = parts.collect::<Result<Path, _>>();
         let prefix = prefix.map_err(|error| LakeError::Setting(error.to_string()))?;
-        let (access, downloads, slow_upload_at) = Default::default();
-        Ok(Self { place, access, store, prefix, disk, in_place, cache, downloads, slow_upload_at })
+        let (access, downloads, stalls, slow_upload_at) = Default::default();
+        Ok(Self {
+            place,
+            access,
+            store,
+            prefix,
+            disk,
+            in_place,
+            cache,
+            downloads,
+            stalls,
+            slow_upload_at,
+        })
     }
 
     /// Returns a description of the store for use in messages.
@@ -170,14 +184,20 @@ impl Lake {
         timeout: Duration,
         call: impl Future<Output = Result<T, object_store::Error>>,
     ) -> Result<T, LakeError> {
+        let until = Instant::now() + timeout;
+        let late = || LakeError::Timeout { place: self.place.clone(), seconds: timeout.as_secs() };
+        if let Some(dir) = self.in_place.clone() {
+            // NFS never answers this from its cache. An error is an answer, too.
+            let disk = self.disk.clone();
+            let probe = self.stalls.probe(move || drop(disk.space(&dir)));
+            timeout_at(until, probe).await.map_err(|_| late())?;
+        }
         // The client panics at a malformed token, which it may only get later. That must not end
         // the task that also moves data out of memory.
-        match tokio::time::timeout(timeout, AssertUnwindSafe(call).catch_unwind()).await {
+        match timeout_at(until, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(answer)) => answer.map_err(|source| self.failed(source)),
             Ok(Err(_)) => Err(LakeError::Panicked { place: self.place.clone() }),
-            Err(_) => {
-                Err(LakeError::Timeout { place: self.place.clone(), seconds: timeout.as_secs() })
-            }
+            Err(_) => Err(late()),
         }
     }
 
@@ -306,10 +326,14 @@ impl Lake {
         whole.await?.ok_or_else(|| self.damaged(file))
     }
 
-    /// The cached content of a file, without checking it. Reads only the disk, never the network.
+    /// The cached content of a file, without checking it. Never asks a bucket, and soon gives up
+    /// on a directory that hangs.
     pub fn kept(&self, file: &HistoryFile) -> Option<Bytes> {
         match &self.in_place {
-            Some(dir) => self.disk.read(&dir.join(self.path(&file.name).as_ref())).ok(),
+            Some(dir) => {
+                let (disk, path) = (self.disk.clone(), dir.join(self.path(&file.name).as_ref()));
+                self.stalls.read(move || disk.read(&path))?.ok()
+            }
             None => self.cached_copy(file).ok()?,
         }
     }
@@ -317,8 +341,11 @@ impl Lake {
     /// The copy of a file in the cache of a bucket, without checking it.
     ///
     /// # Errors
-    /// There is one, but it cannot be read now.
+    /// There is one, but it cannot be read now; or a directory that may have the file hangs.
     pub fn cached_copy(&self, file: &HistoryFile) -> Result<Option<Bytes>, String> {
+        if self.stalls.has_overdue_read() {
+            return Err(format!("{} does not answer", self.place));
+        }
         self.cache.as_ref().map_or(Ok(None), |cache| cache.read(&file.name))
     }
 

@@ -27,7 +27,7 @@ impl Lake {
     pub async fn delete_staged(&self, folders: Vec<String>) -> Result<(), LakeError> {
         let Some(root) = self.in_place.clone() else { return Ok(()) };
         let lake = self.clone();
-        let task = spawn_blocking(move || {
+        let work = move || {
             let dir_of = |folder: &String| root.join(lake.path(folder).as_ref());
             let changed = |folder| dir_of(folder).metadata().and_then(|it| it.modified()).ok();
             #[expect(clippy::disallowed_methods, reason = "no `Clock` dates files")]
@@ -42,8 +42,9 @@ impl Lake {
                 }
             }
             search.failure
-        });
-        let failure = self.call(async { task.await.map_err(object_store::Error::from) }).await?;
+        };
+        let task = async { spawn_blocking(work).await.map_err(object_store::Error::from) };
+        let failure = self.call(task).await?;
         failure.map_or(Ok(()), Err)
     }
 }
