@@ -42,7 +42,7 @@ use crate::config::Config;
 use crate::node::pause;
 use leeway::Grace;
 pub(super) use store_disk::has_evicted;
-use store_disk::{Shortage, status_after_eviction, stored_bytes};
+use store_disk::{Shortage, StoreDisk, status_after_eviction, stored_bytes};
 
 /// How often to check the disk.
 const CHECK_EVERY_MS: i64 = 60_000;
@@ -85,6 +85,7 @@ pub struct DiskBudget {
     has_store: bool,
     /// Directory of the store, if it is not a bucket.
     store_dir: Option<PathBuf>,
+    store_disk: StoreDisk,
     /// Set while the disk of that directory is nearly full.
     shortage: Mutex<Option<Shortage>>,
     /// Fraction of a disk that history may use.
@@ -127,6 +128,7 @@ impl DiskBudget {
             data_dir: data_dir.into(),
             has_store: !url.is_empty(),
             store_dir,
+            store_disk: StoreDisk::default(),
             shortage: Mutex::default(),
             share,
             journeys_share: config.lake.journeys_max.0,
@@ -251,6 +253,7 @@ impl DiskBudget {
         if pause::lasts(self.next_ms.load(Ordering::Relaxed), CHECK_EVERY_MS, now_ms) {
             return;
         }
+        let is_measured = self.measure_store().await;
         let unfreed_bytes = self.unfreed_bytes(router, now_ms);
         // Waits until previously deleted data is gone from the disk: only then is it known whether
         // more has to be deleted.
@@ -301,8 +304,9 @@ impl DiskBudget {
             return self.move_sooner(&shards);
         }
         let with_stored = over == Over::Store;
-        // If the store is not mounted, another disk was measured, which may be far smaller.
-        if with_stored && !sees_store.await {
+        // If the store is not mounted, another disk was measured, which may be far smaller. It may
+        // also have been mounted since.
+        if with_stored && !(is_measured && sees_store.await && self.measure_store().await) {
             return;
         }
         // A replica that lags, or has no room to write the last step to its log, still counts what

@@ -3,7 +3,10 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::orphans::{CLEARING_MS_MAX, Clearing, Orphans};
 use tallymesh_protocol::hash::ShardId;
@@ -11,9 +14,46 @@ use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_replica::ShardStatus;
 use tallymesh_storage::disk::Space;
 use tallymesh_storage::shard::ShardState;
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::DiskBudget;
 use crate::lake::led;
+
+/// Maximum wait for a measurement. Meanwhile no data begins to move out of memory.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy)]
+struct Measurement {
+    space: Space,
+    /// Whether it is the disk of this node.
+    is_own: bool,
+}
+
+/// What is known of the disk. It may be on a file server, and asking may then block for hours.
+#[derive(Default)]
+pub(super) struct StoreDisk {
+    last: Mutex<Option<Measurement>>,
+    /// Held by the thread that measures, so that at most one hangs.
+    measuring: Arc<AsyncMutex<()>>,
+}
+
+impl StoreDisk {
+    async fn update(&self, measure: impl FnOnce() -> Option<Measurement> + Send + 'static) -> bool {
+        let Ok(measuring) = self.measuring.clone().try_lock_owned() else { return false };
+        let task = spawn_blocking(move || {
+            let _measuring = measuring;
+            measure()
+        });
+        let Ok(Ok(measured)) = timeout(MEASURE_TIMEOUT, task).await else {
+            tracing::warn!("the disk of lake.url does not answer, so its limit is not enforced");
+            return false;
+        };
+        *self.last.lock() = measured;
+        true
+    }
+}
 
 /// A time in which the disk is nearly full.
 pub(super) struct Shortage {
@@ -84,21 +124,28 @@ impl DiskBudget {
         unfreed
     }
 
+    /// Measures the disk of the store. Returns `false` if it hangs; the last figures then stay.
+    pub(super) async fn measure_store(&self) -> bool {
+        let Some(dir) = self.store_dir.clone() else { return true };
+        let (disk, data_dir) = (self.disk.clone(), self.data_dir.clone());
+        let measure = move || {
+            let device = |dir: &Path| std::fs::metadata(dir).ok().map(|about| about.dev());
+            let space = disk.space(&dir).ok()?;
+            // With quotas, folders of one device have different sizes.
+            let is_own = device(&dir) == device(&data_dir)
+                && disk.space(&data_dir).is_ok_and(|own| own.total_bytes == space.total_bytes);
+            Some(Measurement { space, is_own })
+        };
+        self.store_disk.update(measure).await
+    }
+
     pub(super) fn store_space(&self) -> Option<Space> {
-        self.disk.space(self.store_dir.as_ref()?).ok()
+        self.store_disk.last.lock().map(|last| last.space)
     }
 
     /// Whether the store is on the disk of this node.
     pub(super) fn holds_store(&self) -> bool {
-        let about = |dir: &Path| {
-            let device = std::fs::metadata(dir).ok().map(|about| about.dev());
-            // With quotas, folders of one device have different sizes.
-            Some((device, self.disk.space(dir).ok()?.total_bytes))
-        };
-        self.store_dir
-            .as_deref()
-            .and_then(about)
-            .is_some_and(|store| about(&self.data_dir) == Some(store))
+        self.store_disk.last.lock().is_some_and(|last| last.is_own)
     }
 }
 
@@ -157,6 +204,17 @@ pub(super) fn stored_bytes(shards: &[ShardStatus], space: Space, is_full: bool) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_that_hangs_is_asked_only_once() {
+        let (disk, (resume, hang)) = (StoreDisk::default(), std::sync::mpsc::channel());
+        let hung = disk.update(move || hang.recv().ok());
+        assert!(!futures::future::join(hung, tokio::time::advance(2 * MEASURE_TIMEOUT)).await.0);
+        assert!(!disk.update(|| None).await);
+        drop(resume);
+        drop(disk.measuring.lock().await);
+        assert!(disk.update(|| None).await);
+    }
 
     #[test]
     fn one_large_shard_does_not_stand_for_all() {

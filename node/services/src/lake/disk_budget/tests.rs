@@ -40,8 +40,8 @@ fn history_is_deleted_before_events_are_refused() {
     assert_eq!([of(49, 0), of(50, 0)], [false, true], "only if that can help");
 }
 
-#[test]
-fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
+#[tokio::test]
+async fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
     let (disk, mut config) = (SimDisk::new(), Config::default());
     disk.create_dir_all(Path::new("/data")).expect("a folder");
     disk.create(Path::new("/data/all")).expect("creates").append(&[7; 970]).expect("writes");
@@ -51,6 +51,7 @@ fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
     let budget = DiskBudget::new(&config, Path::new("/data"), Arc::new(disk));
     let mut shards = [ShardStatus { is_open: true, ..ShardStatus::default() }];
     shards[0].history.raw_stored.bytes = 400;
+    assert!(budget.measure_store().await);
     let over = |unfreed_bytes| budget.over_while(&shards, 0, unfreed_bytes);
     assert_eq!(
         [None, Some(0), Some(9), Some(10)].map(over),
