@@ -38,7 +38,7 @@ use crate::config::backup::{as_path, check_url};
 use crate::lake::History;
 use crate::node::pause;
 use manifest::Manifest;
-use place::Place;
+use probe::Opener;
 use record::{Made, Record};
 use rounds::{Round, Rounds};
 use seal::Seal;
@@ -123,6 +123,7 @@ pub struct Backups {
     started: Duration,
     jobs: Mutex<JobState>,
     wake: Notify,
+    opener: Opener,
     /// Why this node cannot use the configured place.
     unusable: Mutex<Option<String>>,
 }
@@ -139,6 +140,7 @@ impl Backups {
             data_dir: PathBuf::from(&config.node.data_dir),
             jobs: Mutex::default(),
             wake: Notify::new(),
+            opener: Opener::default(),
             unusable: Mutex::default(),
         }
     }
@@ -398,7 +400,7 @@ impl Backups {
     ) -> Result<(Made, usize, Option<String>), String> {
         let clock = self.router.clock();
         let began = clock.monotonic();
-        let place = Place::open(&order.url)?;
+        let place = self.opener.open(&order.url).await?;
         let seal = Seal::read(&self.config.key_file)?;
         let is_encrypted = seal.is_some();
         let vault = Vault::new(&place, self.router.cluster_id()).with_key(seal);

@@ -1,10 +1,17 @@
 //! Tries `backup.url` when a node starts. Otherwise a wrong key or a missing permission shows only
 //! when this node has to make a backup, which may be after the loss of the one that made them.
+//!
+//! Places are opened here, too, since a directory may be on a file system that hangs.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout_at};
 
 use super::place::Place;
 use super::{Backups, keep};
@@ -14,6 +21,36 @@ const RETRY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 /// Prefix of the object that a probe writes and deletes.
 const PROBE: &str = "_probe";
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Opens places off the async threads. One that hangs keeps a single thread, however often it is
+/// tried, and holds up no other place.
+#[derive(Default)]
+pub(super) struct Opener {
+    /// A lock for each URL that is being opened.
+    turns: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
+}
+
+impl Opener {
+    /// `url` must have been checked for keys, because errors repeat it.
+    pub(super) async fn open(&self, url: &str) -> Result<Place, String> {
+        let until = Instant::now() + OPEN_TIMEOUT;
+        let late = || format!("{url} did not answer within {} s", OPEN_TIMEOUT.as_secs());
+        let turn = timeout_at(until, self.turn(url).lock_owned()).await.map_err(|_| late())?;
+        let own_url = url.to_owned();
+        let task = spawn_blocking(move || {
+            let _turn = turn;
+            Place::open(&own_url)
+        });
+        timeout_at(until, task).await.map_err(|_| late())?.map_err(|error| error.to_string())?
+    }
+
+    fn turn(&self, url: &str) -> Arc<AsyncMutex<()>> {
+        let mut turns = self.turns.lock();
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        turns.entry(url.to_owned()).or_default().clone()
+    }
+}
 
 impl Backups {
     pub(super) async fn probe_until_usable(self: Arc<Self>) {
@@ -37,11 +74,8 @@ impl Backups {
 
     /// Needs no more permissions than the configured backups do.
     async fn probe(&self, name: &str) -> Result<(), String> {
-        let url = self.config.url.clone();
-        self.check_place(&url)?;
-        // The directory may be on a file system that hangs.
-        let opened = tokio::task::spawn_blocking(move || Place::open(&url)).await;
-        let place = opened.map_err(|error| error.to_string())??;
+        self.check_place(&self.config.url)?;
+        let place = self.opener.open(&self.config.url).await?;
         place.find(PROBE).await.map_err(|why| format!("listing fails: {why}"))?;
         let written = place.write(name, Bytes::from_static(PROBE.as_bytes())).await;
         written.map_err(|why| format!("writing fails: {why}"))?;
@@ -53,5 +87,21 @@ impl Backups {
             deleted.map_err(|why| format!("deleting fails, which `backup.keep` needs: {why}"))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(all(test, feature = "lake"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_place_that_hangs_fails_and_holds_up_no_other() {
+        let (opener, dir) = (Opener::default(), tempfile::tempdir().expect("a directory"));
+        let [hung, other] = ["a", "b"].map(|name| dir.path().join(name).display().to_string());
+        let earlier_attempt = opener.turn(&hung).lock_owned().await;
+        assert!(opener.open(&hung).await.is_err_and(|why| why.contains("did not answer")));
+        assert!(opener.open(&other).await.is_ok());
+        drop(earlier_attempt);
+        assert!(opener.open(&hung).await.is_ok());
     }
 }

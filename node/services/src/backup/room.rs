@@ -24,7 +24,8 @@ impl Backups {
         }
         // It may also be the disk of a node that is full.
         let is_blamed = |place: &Place| failure.starts_with(&format!("{}: ", place.name()));
-        let Some(place) = Place::open(&order.url).ok().filter(is_blamed) else { return failure };
+        let opened = self.opener.open(&order.url).await;
+        let Some(place) = opened.ok().filter(is_blamed) else { return failure };
         let removed = match order.keep {
             None | Some(0) => Ok(0),
             Some(keep) => self.prune_early(&place, keep as usize, began_ms).await,
