@@ -14,6 +14,7 @@ mod salvage;
 mod serve;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use tallymesh_cli::admin::{
@@ -24,6 +25,9 @@ use tallymesh_cli::chaos;
 use tallymesh_cli::read::{events, funnel, journeys, queries, query, sql, tail};
 use tallymesh_cli::write::{dead_letters, profiles, seed};
 use tallymesh_cli::{bench, client, output};
+
+/// Maximum wait for threads once a command has ended. One may be stuck on a file system that hangs.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -185,5 +189,7 @@ pub fn run(cli: Cli) -> ExitCode {
             }
         }
     });
-    client::finish(result)
+    let code = client::finish(result);
+    runtime.shutdown_timeout(EXIT_WAIT_MAX);
+    code
 }
