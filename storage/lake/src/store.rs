@@ -329,22 +329,18 @@ impl Lake {
     /// The cached content of a file, without checking it. Never asks a bucket, and soon gives up
     /// on a directory that hangs.
     pub fn kept(&self, file: &HistoryFile) -> Option<Bytes> {
-        match &self.in_place {
-            Some(dir) => {
-                let (disk, path) = (self.disk.clone(), dir.join(self.path(&file.name).as_ref()));
-                self.stalls.read(move || disk.read(&path))?.ok()
-            }
-            None => self.cached_copy(file).ok()?,
-        }
+        self.cached_copy(file).ok()?
     }
 
-    /// The copy of a file in the cache of a bucket, without checking it.
+    /// A file in the directory, or its copy in the cache of a bucket, without checking it.
     ///
     /// # Errors
     /// There is one, but it cannot be read now; or a directory that may have the file hangs.
     pub fn cached_copy(&self, file: &HistoryFile) -> Result<Option<Bytes>, String> {
-        if self.stalls.has_overdue_read() {
-            return Err(format!("{} does not answer", self.place));
+        if let Some(dir) = &self.in_place {
+            let (disk, path) = (self.disk.clone(), dir.join(self.path(&file.name).as_ref()));
+            let read = self.stalls.read(move || disk.read(&path).ok());
+            return read.ok_or_else(|| format!("{} does not answer", self.place));
         }
         self.cache.as_ref().map_or(Ok(None), |cache| cache.read(&file.name))
     }

@@ -94,10 +94,10 @@ pub trait HistoryReader: Send + Sync {
     fn content_here(&self, kept: &KeptFile) -> Option<Bytes> {
         kept.content()
     }
-    /// Reads a file from the cache alone. The content is not verified.
+    /// Reads a file from the cache, or from a directory store. The content is not verified.
     ///
     /// # Errors
-    /// It is cached, but cannot be read now.
+    /// It is cached, but cannot be read now; or the directory hangs.
     fn cached_copy(&self, _kept: &KeptFile) -> Result<Option<Bytes>, String> {
         Ok(None)
     }

@@ -35,7 +35,7 @@ impl Stalls {
         last.get_or_insert_with(begin).clone()
     }
 
-    pub fn has_overdue_read(&self) -> bool {
+    fn has_overdue_read(&self) -> bool {
         self.overdue_read.lock().strong_count() > 0
     }
 

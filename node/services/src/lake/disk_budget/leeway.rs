@@ -24,6 +24,8 @@ const GRACE_LOAD_MIN: f64 = 1.1;
 const GRACE_CHECKS_MIN: u64 = 10;
 /// The same for a single burst, such as a replica that has arrived.
 const BURST_CHECKS_MIN: u64 = 2;
+/// A disk whose size changes by more than 1/N, where N is this value, is taken for another one.
+const SAME_DISK_WITHIN: u64 = 10;
 
 /// Puts off the deletion of a large excess, so that a mistake can be undone.
 #[derive(Default)]
@@ -34,6 +36,7 @@ pub(super) struct Grace {
     /// The free bytes at the last check, and by how much they had fallen since the one before.
     free_bytes: u64,
     filled_bytes: u64,
+    total_bytes: u64,
     /// The percentage of the disk that the data takes, while that is far above its share.
     percent: Option<f64>,
     /// When the grace for this excess ends, in UTC milliseconds.
@@ -50,6 +53,11 @@ impl Grace {
 
     /// Records a check that has found `bytes` of data on a disk.
     fn note(&mut self, bytes: u64, space: Space, is_short: bool) {
+        // While a store is not mounted, the disk beneath is measured, which says nothing about it.
+        if space.total_bytes.abs_diff(self.total_bytes) > self.total_bytes / SAME_DISK_WITHIN {
+            (self.free_bytes, self.until_ms) = (0, None);
+        }
+        self.total_bytes = space.total_bytes;
         let filled_bytes = self.free_bytes.saturating_sub(space.free_bytes);
         let steady_bytes = filled_bytes.min(self.filled_bytes).saturating_mul(GRACE_CHECKS_MIN);
         let expected_bytes = steady_bytes.max(filled_bytes.saturating_mul(BURST_CHECKS_MIN));
@@ -152,4 +160,18 @@ impl DiskBudget {
 
 fn has_room(space: Space) -> bool {
     space.free_bytes >= space.total_bytes / FREE_MIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_beneath_an_unmounted_store_does_not_end_its_grace() {
+        let mut grace = Grace::new("lake.disk_max", Share(0.5), Period::days(1));
+        for (free_bytes, total_bytes) in [(400, 1_000), (5, 100), (400, 1_000)] {
+            grace.note(600, Space { free_bytes, total_bytes }, false);
+        }
+        assert!(grace.puts_off_deletion(0));
+    }
 }
