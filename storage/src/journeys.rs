@@ -4,7 +4,7 @@
 //! - Most queries need only names and default dimensions, and read the rows that shards store for
 //!   their people ([`JourneyStore`]).
 //! - Queries by a few properties read rows that are made of raw events and cached ([`KnownRows`]).
-//! - For all others, every raw event is read ([`gather()`]).
+//! - For all others, every raw event is read ([`Gathering`]).
 
 mod backfill;
 mod gather;
@@ -14,7 +14,7 @@ mod known_rows;
 mod store;
 
 pub use backfill::{Backfill, FileNumbers, numbers_in};
-pub use gather::{GatherStopped, READ_BYTES_MAX, gather};
+pub use gather::{GatherStopped, Gathering, READ_BYTES_MAX};
 pub use known_rows::KnownRows;
 pub(crate) use store::{Delivery, JourneysManifest, JourneysSave, Piece, SavedJourneys};
 pub use store::{

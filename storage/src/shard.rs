@@ -39,7 +39,7 @@ pub use apply::requests;
 pub use apply::running_checksum::Mark;
 pub use apply::{AppendOutcome, ApplyError, EntryOutcome, PartError};
 pub use late::{LateChanges, LateWindows, MetricMark};
-pub use query::{PinnedQuery, QueryFailed};
+pub use query::{Openers, PinnedQuery, QueryFailed};
 pub use snapshot::backup;
 pub use snapshot::{SavedShard, ShardSave};
 

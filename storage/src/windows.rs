@@ -42,8 +42,8 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 
 pub use history::{
     Departed, EARLY_BYTES_MIN, Early, FileKeys, FileWindow, HistoryView, KeptFile, KeyUse, Leaving,
-    LeavingFile, LeavingFiles, LeavingRow, LostWindows, NotCounted, OpenHistory, Opener, OwnGone,
-    PlainRow, PlainValues, Superseded, order_of,
+    LeavingFile, LeavingFiles, LeavingRow, LostWindows, NotCounted, OpenHistory, OpenPart, Opener,
+    OwnGone, PlainRow, PlainValues, Remaining, Superseded, order_of,
 };
 pub use save::{BlockEntry, PartitionEntry, Replaced, SavedWindows, WindowsManifest, WindowsSave};
 pub use scan::{CellMap, KeyGroups, ScanStopped, WindowRow, WindowRows, WindowView};

@@ -48,6 +48,7 @@ use crate::log_space::LogSpaceLimiter;
 use crate::raft::{Blocking, CatchUpLimits};
 use crate::shard::Shard;
 use crate::status::{ReplicaReport, ShardStatus};
+use history::rounds::NodeRoom;
 use log_writer::LogWriter;
 use read::journeys::row_cache::RowCache;
 use replicas::{Member, Replicas, Slot};
@@ -107,6 +108,8 @@ struct Inner {
     query_permits: Arc<Semaphore>,
     /// Number of threads that one query is spread over.
     query_threads: usize,
+    /// Limits the history files that queries fetch and read at the same time.
+    room: NodeRoom,
     rows: RowCache,
     /// Opens files with windows that are no longer in memory. It is set after the start, because
     /// opening its store requires the cluster id, which a new node only gets by joining the cluster
@@ -145,6 +148,7 @@ impl LocalShards {
             closing: AtomicBool::new(false),
             query_permits: Arc::new(Semaphore::new(query_threads * read::QUERIES_PER_THREAD)),
             query_threads,
+            room: NodeRoom::new(query_threads),
             rows: RowCache::new(options.journey_bytes_max),
             history: OnceLock::new(),
             removed: Mutex::default(),

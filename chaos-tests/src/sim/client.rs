@@ -13,6 +13,7 @@ use tallymesh_replica::replicator::Replicator;
 use tallymesh_replica::{AppendError, AppendOutcome};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::planted::{self, Bug};
+use tallymesh_storage::shard::Openers;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -163,7 +164,7 @@ async fn read(running: Running, shard: ShardId, query: Arc<ShardQuery>) -> Answe
     let replica = running.replicas.get(&shard).ok_or("no such shard")?;
     let barrier = replica.raft.read_barrier().map_err(|e| e.to_string()).await?;
     let prepared = replica.state.read().state.prepare(&query);
-    let answer = prepared.run(&|| false).map_err(|e| e.to_string())?;
+    let answer = prepared.run(Openers::NONE, &|| false).map_err(|e| e.to_string())?;
     Ok((barrier, answer))
 }
 

@@ -36,7 +36,7 @@ use tallymesh_protocol::query::request::{
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 use tallymesh_storage::disk::{Disk, SimDisk};
-use tallymesh_storage::shard::{ShardOptions, ShardState};
+use tallymesh_storage::shard::{Openers, ShardOptions, ShardState};
 use tallymesh_storage::windows::{KeptFile, OpenHistory, WindowRow};
 
 use crate::store::Lake;
@@ -196,13 +196,14 @@ fn open_here(open: &OpenFiles, lake: &Lake, kept: &KeptFile) -> Option<Arc<dyn O
 
 async fn ask(shard: &Shard, lake: &Lake, query: &ShardQuery) -> PartialAnswer {
     let open = OpenFiles::default();
+    let mut prepared = shard.state.prepare(query);
     for _ in 0..100 {
-        let mut prepared = shard.state.prepare(query);
-        let missing = prepared.open_history(&|kept| open_here(&open, lake, kept));
-        if missing.is_empty() {
-            return prepared.run(&|| false).expect("answers");
+        let windows = &|kept: &KeptFile| open_here(&open, lake, kept);
+        prepared.read(Openers { windows, ..Openers::NONE }, &|| false).expect("reads");
+        if prepared.remaining().files().is_empty() {
+            return prepared.finish().expect("answers");
         }
-        for kept in missing {
+        for kept in prepared.remaining().files() {
             if let Ok(bytes) = lake.fetch(&kept.file).await {
                 open.open(&kept.file, bytes).expect("it was checked");
             }

@@ -17,8 +17,8 @@ use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRea
 use tallymesh_protocol::query::journeys::{FoundRows, Kind, Named, Others, ShardRowsQuery};
 
 use super::ids::Id;
-use crate::raw::{OpenRaw, PinnedRaw};
-use crate::windows::ScanStopped;
+use crate::raw::{PinnedRaw, RawOpener};
+use crate::windows::{Remaining, ScanStopped};
 
 /// Maximum amount of data that one query may read from a shard, in stored bytes.
 pub const READ_BYTES_MAX: u64 = 1 << 30;
@@ -94,83 +94,138 @@ impl Groups {
     }
 }
 
-/// Answers a query by reading every event. `open` has the history files by name. `take_room`
-/// reserves memory for a number of rows and returns whether it succeeded.
-///
-/// # Errors
-/// See [`GatherStopped`].
-pub fn gather(
+/// A query that reads every event, and what it has found so far.
+pub struct Gathering {
     pinned: PinnedRaw,
-    asked: &ShardRowsQuery,
-    keys: &IdentityKeys,
-    open: &std::collections::HashMap<String, Arc<dyn OpenRaw>>,
-    should_stop: &dyn Fn() -> bool,
-    take_room: &dyn Fn(usize) -> bool,
-) -> Result<FoundRows, GatherStopped> {
-    let scanned_bytes = pinned.bytes();
-    if scanned_bytes > READ_BYTES_MAX {
-        return Err(GatherStopped::TooMuch(scanned_bytes));
-    }
-    let every = asked.events(false);
-    let with = |own: &[Filter]| ShardEventsQuery {
-        filters: asked.filters.iter().chain(own).cloned().collect(),
-        ..every.clone()
-    };
-    let questions: Vec<ShardEventsQuery> =
-        asked.patterns.iter().map(|pattern| with(&pattern.filters)).collect();
-    let mut looks: Vec<Look<'_>> = Vec::with_capacity(questions.len());
-    for (pattern, question) in asked.patterns.iter().zip(&questions) {
-        let matcher = (!question.filters.is_empty()).then(|| EventMatcher::new(question));
-        looks.push(Look { bit: 1 << pattern.bit, matcher });
-    }
-    let (fields, of_all) = (asked.groups.iter().map(String::as_str).collect::<Vec<_>>(), with(&[]));
-    let mut said = EventMatcher::reading(&of_all, &fields);
-    let mut by_name: HashMap<&str, Vec<usize>> = HashMap::new();
-    let mut by_any: Vec<usize> = Vec::new();
-    for (at, pattern) in asked.patterns.iter().enumerate() {
-        match &pattern.names {
-            Some(names) => names.iter().for_each(|name| by_name.entry(name).or_default().push(at)),
-            None => by_any.push(at),
-        }
-    }
-    let has_properties = |matcher: &EventMatcher<'_>| {
-        matcher.properties_read().is_none_or(|names| !names.is_empty())
-    };
-    let reads_properties =
-        looks.iter().filter_map(|look| look.matcher.as_ref()).chain([&said]).any(has_properties);
-    let texts = looks
-        .iter()
-        .filter_map(|look| look.matcher.as_ref())
-        .chain([&said])
-        .map(EventMatcher::texts_read);
-    let texts = texts.fold(
-        TextsRead { people: true, sessions: true, ..TextsRead::default() },
-        |all, one| TextsRead {
-            ids: all.ids || one.ids,
-            people: true,
-            sessions: true,
-            dimensions: all.dimensions || one.dimensions,
-        },
-    );
+    remaining: Remaining,
+    asked: Arc<ShardRowsQuery>,
+    keys: IdentityKeys,
+    rows: Vec<Row>,
+    groups: Groups,
+    /// The first login of each visitor: its time and user.
+    links: HashMap<u64, (i64, u64)>,
+    names: BTreeSet<(u64, Kind, String)>,
+    /// Number of rows for which memory is reserved.
+    room: usize,
+    nameless: u64,
+    is_cut: bool,
+}
 
-    let (kept_since_ms, has_read_files) = (pinned.kept_since_ms(), !pinned.left().is_empty());
-    let (mut rows, mut groups, mut room) = (Vec::new(), Groups::default(), 0);
-    let mut links: HashMap<u64, (i64, u64)> = HashMap::new();
-    let mut names: BTreeSet<(u64, Kind, String)> = BTreeSet::new();
-    let (mut has_room, mut nameless, mut is_cut) = (true, 0, false);
-    let times = asked.from_ms..=asked.to_ms;
-    let read = pinned.with_texts(texts).read(
-        &every,
-        &|kept| open.get(&kept.file.name).cloned(),
-        should_stop,
-        &mut |raw| {
+impl Gathering {
+    /// Prepares a query. Nothing is read yet.
+    ///
+    /// # Errors
+    /// [`GatherStopped::TooMuch`].
+    pub fn new(
+        pinned: PinnedRaw,
+        asked: Arc<ShardRowsQuery>,
+        keys: IdentityKeys,
+    ) -> Result<Self, GatherStopped> {
+        if pinned.bytes() > READ_BYTES_MAX {
+            return Err(GatherStopped::TooMuch(pinned.bytes()));
+        }
+        Ok(Self {
+            remaining: pinned.remaining(),
+            pinned,
+            asked,
+            keys,
+            rows: Vec::new(),
+            groups: Groups::default(),
+            links: HashMap::new(),
+            names: BTreeSet::new(),
+            room: 0,
+            nameless: 0,
+            is_cut: false,
+        })
+    }
+
+    pub fn remaining(&self) -> &Remaining {
+        &self.remaining
+    }
+
+    /// Reads until the query is done, or comes to a file that has to be fetched. `take_room`
+    /// reserves memory for a number of rows and returns whether it succeeded.
+    ///
+    /// # Errors
+    /// See [`GatherStopped`].
+    pub fn read(
+        &mut self,
+        open: RawOpener<'_>,
+        should_stop: &dyn Fn() -> bool,
+        take_room: &dyn Fn(usize) -> bool,
+    ) -> Result<(), GatherStopped> {
+        let Self {
+            pinned,
+            remaining,
+            asked,
+            keys,
+            rows,
+            groups,
+            links,
+            names,
+            room,
+            nameless,
+            is_cut,
+        } = self;
+        let every = asked.events(false);
+        let with = |own: &[Filter]| ShardEventsQuery {
+            filters: asked.filters.iter().chain(own).cloned().collect(),
+            ..every.clone()
+        };
+        let questions: Vec<ShardEventsQuery> =
+            asked.patterns.iter().map(|pattern| with(&pattern.filters)).collect();
+        let mut looks: Vec<Look<'_>> = Vec::with_capacity(questions.len());
+        for (pattern, question) in asked.patterns.iter().zip(&questions) {
+            let matcher = (!question.filters.is_empty()).then(|| EventMatcher::new(question));
+            looks.push(Look { bit: 1 << pattern.bit, matcher });
+        }
+        let (fields, of_all) =
+            (asked.groups.iter().map(String::as_str).collect::<Vec<_>>(), with(&[]));
+        let mut said = EventMatcher::reading(&of_all, &fields);
+        let mut by_name: HashMap<&str, Vec<usize>> = HashMap::new();
+        let mut by_any: Vec<usize> = Vec::new();
+        for (at, pattern) in asked.patterns.iter().enumerate() {
+            match &pattern.names {
+                Some(names) => {
+                    names.iter().for_each(|name| by_name.entry(name).or_default().push(at))
+                }
+                None => by_any.push(at),
+            }
+        }
+        let has_properties = |matcher: &EventMatcher<'_>| {
+            matcher.properties_read().is_none_or(|names| !names.is_empty())
+        };
+        let reads_properties = looks
+            .iter()
+            .filter_map(|look| look.matcher.as_ref())
+            .chain([&said])
+            .any(has_properties);
+        let texts = looks
+            .iter()
+            .filter_map(|look| look.matcher.as_ref())
+            .chain([&said])
+            .map(EventMatcher::texts_read);
+        let texts = texts.fold(
+            TextsRead { people: true, sessions: true, ..TextsRead::default() },
+            |all, one| TextsRead {
+                ids: all.ids || one.ids,
+                people: true,
+                sessions: true,
+                dimensions: all.dimensions || one.dimensions,
+            },
+        );
+
+        pinned.read_only(texts, None);
+
+        let (mut has_room, times) = (true, asked.from_ms..=asked.to_ms);
+        let read = pinned.read_remaining(remaining, &every, open, should_stop, &mut |raw| {
             let event = &raw.event;
             let time_ms = event.timestamp_ms.unwrap_or(raw.received_ms);
             if !times.contains(&time_ms) {
                 return Ok(());
             }
             let is_named = !by_any.is_empty() || by_name.contains_key(&*event.name);
-            is_cut |= raw.is_cut && reads_properties && (is_named || asked.others != Others::None);
+            *is_cut |= raw.is_cut && reads_properties && (is_named || asked.others != Others::None);
             let (of_user, of_visitor) = if asked.is_by_session {
                 (None, Id::of(event, Kind::Session, keys))
             } else {
@@ -196,8 +251,8 @@ pub fn gather(
                 *first = (*first).min((time_ms, user));
             }
             // This must come before any event is skipped, because each may link a device to a user.
-            if rows.len() + links.len() >= room {
-                room += ROOM_STEP;
+            if rows.len() + links.len() >= *room {
+                *room += ROOM_STEP;
                 has_room = take_room(ROOM_STEP);
                 if !has_room {
                     return Err(ScanStopped::Cancelled);
@@ -219,7 +274,7 @@ pub fn gather(
             let is_meant = (fields.is_empty() && (fits != 0 || of_all.filters.is_empty()))
                 || said.matches(event);
             let Some(person) = person else {
-                nameless += u64::from(is_meant && fits != 0);
+                *nameless += u64::from(is_meant && fits != 0);
                 return Ok(());
             };
             let context = if is_meant && !fields.is_empty() {
@@ -232,26 +287,32 @@ pub fn gather(
             }
             rows.push(Row { person, time_ms, fits, context });
             Ok(())
-        },
-    );
-    if !has_room {
-        return Err(GatherStopped::NoRoom);
+        });
+        if has_room { Ok(read?) } else { Err(GatherStopped::NoRoom) }
     }
-    read?;
-    let links: Vec<Link> =
-        links.into_iter().map(|(id, (time_ms, user))| Link { id, user, time_ms }).collect();
-    let names = names.into_iter().map(|(hash, kind, id)| Named { hash, kind, id }).collect();
-    Ok(FoundRows {
-        kept: Vec::new(),
-        rows,
-        groups: groups.all,
-        links,
-        names,
-        kept_since_ms,
-        scanned_bytes,
-        nameless,
-        has_read_files,
-        is_cut: is_cut || groups.other.is_some(),
-        is_by_session: asked.is_by_session,
-    })
+
+    /// Returns the rows.
+    ///
+    /// # Errors
+    /// [`ScanStopped::History`] if something has not been read.
+    pub fn finish(self) -> Result<FoundRows, GatherStopped> {
+        if !self.remaining.is_empty() {
+            return Err(ScanStopped::History.into());
+        }
+        let links = self.links.into_iter().map(|(id, (time_ms, user))| Link { id, user, time_ms });
+        let names = self.names.into_iter().map(|(hash, kind, id)| Named { hash, kind, id });
+        Ok(FoundRows {
+            kept: Vec::new(),
+            rows: self.rows,
+            is_cut: self.is_cut || self.groups.other.is_some(),
+            groups: self.groups.all,
+            links: links.collect(),
+            names: names.collect(),
+            kept_since_ms: self.pinned.kept_since_ms(),
+            scanned_bytes: self.pinned.bytes(),
+            nameless: self.nameless,
+            has_read_files: !self.pinned.left().is_empty(),
+            is_by_session: self.asked.is_by_session,
+        })
+    }
 }

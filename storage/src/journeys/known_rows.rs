@@ -22,8 +22,8 @@ use tallymesh_protocol::query::journeys::{FoundRows, Kind, Meant, ShardRowsQuery
 use super::ids::{Id, Placeholders};
 use super::kinds::Kinds;
 use super::{GatherStopped, READ_BYTES_MAX};
-use crate::raw::{Done, Looked, OpenRaw, PinnedRaw, RawEvent, RawPart};
-use crate::windows::{KeptFile, ScanStopped};
+use crate::raw::{Done, Looked, OpenRaw, PinnedRaw, RawEvent, RawOpener, RawPart};
+use crate::windows::{KeptFile, Remaining, ScanStopped};
 
 /// A run with more rows than this is no longer merged. Such a run takes about 1 MiB.
 const RUN_ROWS: usize = 1 << 17;
@@ -82,7 +82,7 @@ impl KnownRows {
         }
     }
 
-    /// The events to pin before calling [`Self::find`]. The whole time range is included, because
+    /// The events to pin before calling [`Self::lacking`]. The whole time range is included, because
     /// runs are ranges of event numbers, not of time.
     pub fn pins(&self, asked: &ShardRowsQuery) -> ShardEventsQuery {
         let names = asked.events(true).names;
@@ -100,19 +100,36 @@ impl KnownRows {
                 .sum::<usize>()
     }
 
-    /// Returns the history files that must be read to answer a query.
-    pub fn missing(&mut self, pinned: &PinnedRaw, asked: &ShardRowsQuery) -> Vec<Arc<KeptFile>> {
+    /// Returns what has to be read to answer a query, and its size in stored bytes.
+    ///
+    /// # Errors
+    /// [`GatherStopped::TooMuch`].
+    pub fn lacking(
+        &mut self,
+        pinned: &PinnedRaw,
+        asked: &ShardRowsQuery,
+    ) -> Result<(Remaining, u64), GatherStopped> {
         self.forget(pinned);
+        if self.is_varied {
+            return Ok((Remaining::new([]), 0));
+        }
         let is_missing = |kept: &&Arc<KeptFile>| {
             let file = &kept.file;
             file.from_ms <= asked.to_ms
                 && file.to_ms >= asked.from_ms
                 && !self.files.contains_key(&file.name)
         };
-        if self.is_varied {
-            Vec::new()
+        let remaining = Remaining::new(pinned.left().iter().filter(is_missing).cloned());
+        let gaps = self.gaps(pinned, asked);
+        let is_read = |file: &&crate::raw::RawFileRef| {
+            gaps.iter().any(|gap| file.first < gap.end && file.end > gap.start)
+        };
+        let held = pinned.entries().filter(is_read).map(|file| file.file.bytes);
+        let bytes = held.chain(remaining.files().iter().map(|kept| kept.file.bytes)).sum();
+        if bytes > READ_BYTES_MAX {
+            Err(GatherStopped::TooMuch(bytes))
         } else {
-            pinned.left().iter().filter(is_missing).cloned().collect()
+            Ok((remaining, bytes))
         }
     }
 
@@ -163,58 +180,56 @@ impl KnownRows {
         gaps
     }
 
-    /// Answers a query, first computing the missing rows. `open` has the missing history files by
-    /// name. Returns `None` if every event has to be read. On failure, the rows already computed
-    /// stay in the cache.
+    /// Computes the rows that are lacking, until a file has to be fetched. On failure, the rows
+    /// already computed stay in the cache.
     ///
     /// # Errors
-    /// See [`GatherStopped`].
-    pub fn find(
+    /// Events cannot be read, or `should_stop` returned true.
+    pub fn read(
         &mut self,
-        pinned: &PinnedRaw,
+        (pinned, remaining): (&PinnedRaw, &mut Remaining),
         asked: &ShardRowsQuery,
         keys: &IdentityKeys,
-        open: &HashMap<String, Arc<dyn OpenRaw>>,
+        open: RawOpener<'_>,
         should_stop: &dyn Fn() -> bool,
-    ) -> Result<Option<FoundRows>, GatherStopped> {
-        if self.is_varied {
-            return Ok(None);
-        }
-        let gaps = self.gaps(pinned, asked);
-        let is_read = |file: &&crate::raw::RawFileRef| {
-            gaps.iter().any(|gap| file.first < gap.end && file.end > gap.start)
+    ) -> Result<(), ScanStopped> {
+        let gaps = if remaining.begin() && !self.is_varied {
+            self.gaps(pinned, asked)
+        } else {
+            Vec::new()
         };
-        let left = pinned
-            .left()
-            .iter()
-            .filter(|kept| open.contains_key(&kept.file.name))
-            .map(|kept| kept.file.bytes);
-        let read_bytes: u64 =
-            pinned.entries().filter(is_read).map(|file| file.file.bytes).chain(left).sum();
-        if read_bytes > READ_BYTES_MAX {
-            return Err(GatherStopped::TooMuch(read_bytes));
-        }
         let placeholders = Placeholders::new(keys);
         let mut maker =
             Maker { pinned, keys, placeholders, should_stop, is_varied: false, known: self };
-        let made =
-            gaps.into_iter().try_for_each(|gap| maker.make(gap)).and_then(|()| maker.take_in(open));
+        let mut made = gaps.into_iter().try_for_each(|gap| maker.make(gap));
+        while made.is_ok()
+            && let Some((kept, file)) = remaining.open_next(open)
+        {
+            made = maker.take_in(&kept, &*file);
+        }
         if maker.is_varied {
             *self = Self {
                 is_varied: true,
                 identity: self.identity.clone(),
                 ..Self::new(&self.tenant, &self.properties)
             };
-            return Ok(None);
+            *remaining = Remaining::new([]);
+            return Ok(());
         }
-        made?;
-        self.join_small(pinned);
+        made.map(|()| self.join_small(pinned))
+    }
 
+    /// Answers a query after [`Self::read`] has read all that was lacking. Returns `None` if every
+    /// event has to be read instead.
+    pub fn find(&self, pinned: &PinnedRaw, asked: &ShardRowsQuery) -> Option<FoundRows> {
+        if self.is_varied {
+            return None;
+        }
         let Meant { meanings, groups, is_cut, has_overflowed } =
             asked.meant(self.kinds.all(), &self.properties);
         if has_overflowed {
             // These are the groups of all cached times. The range that is asked may have few.
-            return Ok(None);
+            return None;
         }
         let meanings: Arc<[Meaning]> = meanings.into();
         let source = |known: &Known, is_final| {
@@ -237,15 +252,15 @@ impl KnownRows {
             .collect();
         let of_time =
             self.runs.values().chain(self.files.values()).filter(|known| known.is_of(asked));
-        Ok(Some(FoundRows {
-            scanned_bytes: read_bytes + of_time.map(|known| known.run.bytes() as u64).sum::<u64>(),
+        Some(FoundRows {
+            scanned_bytes: of_time.map(|known| known.run.bytes() as u64).sum(),
             kept,
             groups,
             kept_since_ms: pinned.kept_since_ms(),
             has_read_files: self.files.values().any(|known| known.is_of(asked)),
             is_cut,
             ..FoundRows::default()
-        }))
+        })
     }
 
     /// Returns the event number before which runs are final. [`Self::join_small`] leaves those runs
@@ -402,34 +417,26 @@ impl Maker<'_> {
         })
     }
 
-    /// Computes a run for each open history file.
-    fn take_in(&mut self, open: &HashMap<String, Arc<dyn OpenRaw>>) -> Result<(), ScanStopped> {
+    /// Computes the run of a history file.
+    fn take_in(&mut self, kept: &KeptFile, file: &dyn OpenRaw) -> Result<(), ScanStopped> {
         let asked = ShardEventsQuery::all(&self.known.tenant);
         let properties = self.known.properties.clone();
         let texts = TextsRead { ids: false, people: true, sessions: true, dimensions: true };
         let looked = Looked { texts, properties: Some(&properties), filters: &[] };
-        for (name, file) in open {
-            let (mut said, mut run, mut arrived) =
-                (Said::new(&asked, &properties), RunBuilder::default(), NEVER);
-            let (kinds, is_varied, keys, pinned, should_stop) = (
-                &mut self.known.kinds,
-                &mut self.is_varied,
-                self.keys,
-                self.pinned,
-                self.should_stop,
-            );
-            file.read_looked(&looked, i64::MIN..i64::MAX, &|_| true, &mut |raw| {
-                arrived = (arrived.0.min(raw.received_ms), arrived.1.max(raw.received_ms));
-                if pinned.is_there(&asked, raw) {
-                    *is_varied |= !said.push(raw, kinds, keys, &mut run);
-                }
-                let is_over =
-                    *is_varied || (run.len().is_multiple_of(RUN_ROWS_MIN) && should_stop());
-                if is_over { Err(ScanStopped::Cancelled) } else { Ok(()) }
-            })?;
-            let known = self.keep(0, arrived, run);
-            self.known.files.insert(name.clone(), known);
-        }
+        let (mut said, mut run, mut arrived) =
+            (Said::new(&asked, &properties), RunBuilder::default(), NEVER);
+        let (kinds, is_varied, keys, pinned, should_stop) =
+            (&mut self.known.kinds, &mut self.is_varied, self.keys, self.pinned, self.should_stop);
+        file.read_looked(&looked, i64::MIN..i64::MAX, &|_| true, &mut |raw| {
+            arrived = (arrived.0.min(raw.received_ms), arrived.1.max(raw.received_ms));
+            if pinned.is_there(&asked, raw) {
+                *is_varied |= !said.push(raw, kinds, keys, &mut run);
+            }
+            let is_over = *is_varied || (run.len().is_multiple_of(RUN_ROWS_MIN) && should_stop());
+            if is_over { Err(ScanStopped::Cancelled) } else { Ok(()) }
+        })?;
+        let known = self.keep(0, arrived, run);
+        self.known.files.insert(kept.file.name.clone(), known);
         Ok(())
     }
 }

@@ -20,7 +20,7 @@ use super::own_retention::OwnRaw;
 use super::part::RawPart;
 use super::tally::{Counted, Tally};
 use super::{RawEvent, RawStore};
-use crate::windows::{KeptFile, ScanStopped};
+use crate::windows::{KeptFile, Remaining, ScanStopped};
 pub(super) use codes::CodeCache;
 pub(crate) use count::Needs;
 pub(crate) use numbered::Done;
@@ -208,15 +208,10 @@ impl PinnedRaw {
         parts + files + self.left.iter().map(|kept| kept.file.bytes).sum::<u64>()
     }
 
-    /// Restricts reads to the given text fields of the events.
-    pub fn with_texts(self, texts: TextsRead) -> Self {
-        Self { texts, ..self }
-    }
-
-    /// Limits what is read from files to these properties, and allows files to leave out events
-    /// that fail the filters.
-    pub fn with_properties(self, properties: Option<Vec<String>>) -> Self {
-        Self { properties, ..self }
+    /// Limits what is read to these text fields. If `properties` are named, only those are read
+    /// from files, which may then leave out events that fail the filters.
+    pub(crate) fn read_only(&mut self, texts: TextsRead, properties: Option<Vec<String>>) {
+        (self.texts, self.properties) = (texts, properties);
     }
 
     /// Leaves out the parts and files that arrived after `moment_ms`. Some individual later events
@@ -233,9 +228,14 @@ impl PinnedRaw {
         self.files.iter().find(|file| file.is_damaged()).map(|file| file.entry.file.name.as_str())
     }
 
-    /// Removes some history files from what is read, and returns them.
-    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
-        self.left.extract_if(.., |kept| is_left_out(kept)).collect()
+    /// Removes a history file from what is read.
+    pub(crate) fn leave_out(&mut self, name: &str) {
+        self.left.retain(|kept| kept.file.name != name);
+    }
+
+    /// Everything that was pinned, for a scan that can pause.
+    pub(crate) fn remaining(&self) -> Remaining {
+        Remaining::new(self.left.iter().cloned())
     }
 
     /// The pinned history files.
@@ -263,8 +263,25 @@ impl PinnedRaw {
         should_stop: &dyn Fn() -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
+        let mut remaining = self.remaining();
+        self.read_remaining(&mut remaining, asked, open, should_stop, each)?;
+        if remaining.is_empty() { Ok(()) } else { Err(ScanStopped::History) }
+    }
+
+    /// Like [`Self::read`], but pauses at a file that has to be fetched.
+    pub(crate) fn read_remaining(
+        &self,
+        remaining: &mut Remaining,
+        asked: &ShardEventsQuery,
+        open: RawOpener<'_>,
+        should_stop: &dyn Fn() -> bool,
+        each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
+    ) -> Result<(), ScanStopped> {
         let names = EventMatcher::new(asked);
-        self.each_part(asked, should_stop, &mut |part| self.part(part, &names, each).map(drop))?;
+        if remaining.begin() {
+            let mut read = |part: &RawPart| self.part(part, &names, each).map(drop);
+            self.each_part(asked, should_stop, &mut read)?;
+        }
         let times = asked.from_ms..asked.before.time_ms.saturating_add(1);
         let properties = self.properties.as_deref();
         let looked = Looked {
@@ -272,8 +289,7 @@ impl PinnedRaw {
             properties,
             filters: if properties.is_some() { &asked.filters } else { &[] },
         };
-        for kept in &self.left {
-            let file = open(kept).ok_or(ScanStopped::History)?;
+        while let Some((_, file)) = remaining.open_next(open) {
             let mut read = 0u32;
             file.read_looked(&looked, times.clone(), &|name| names.has_name(name), &mut |event| {
                 read = read.wrapping_add(1);

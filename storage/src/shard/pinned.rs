@@ -133,6 +133,12 @@ impl PinnedWindows {
         if self.is_divisible { Self { bytes_max, ..self } } else { self }
     }
 
+    /// Whether these are windows of several days, whose history files take more than `bytes_max`.
+    /// All of them have to be open at once. A day is exempt, because its files may all span it.
+    pub fn exceeds_files(&self, bytes_max: u64) -> bool {
+        self.history.spans_days() && self.history.bytes() > bytes_max
+    }
+
     /// The last log entry that these windows include. It serves as their version: replicas that
     /// read at the same index get the same events, values and identities. Sums may differ in their
     /// last bits, because they depend on the order of additions.

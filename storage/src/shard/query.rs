@@ -3,50 +3,46 @@
 
 mod ad_hoc;
 mod select;
-
-use std::sync::Arc;
+mod windows;
 
 use hashbrown::HashMap;
-use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::query::GroupKey;
-use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer};
-use tallymesh_protocol::query::gap::lost_in;
-use tallymesh_protocol::query::request::{ScanPlan, ShardQuery, Slice};
-use tallymesh_protocol::time::Grain;
+use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_protocol::query::request::ShardQuery;
 
 use super::ShardState;
-use super::keys::KeyId;
 use crate::raw::RawOpener;
-use crate::windows::{
-    CellMap, HistoryView, KeptFile, KeyGroups, Opener, ScanStopped, WindowView, dropped_before_ms,
-};
+use crate::windows::{Opener, Remaining, ScanStopped};
 use ad_hoc::EventsRead;
-use select::{Judged, judge, select, told_apart};
+use select::told_apart;
+use windows::WindowsRead;
 
 /// A query with references to all the data that it reads. The shard can continue to change while it
 /// runs.
 pub struct PinnedQuery {
-    view: WindowView,
-    /// The history files to read, and how their keys are selected. The shard may no longer know
-    /// these keys.
-    history: HistoryView,
-    asked: Option<ShardQuery>,
-    may_be_beyond: bool,
-    /// Windows of the `__other__` keys that concern the query, in two groups: `SELECTED` are
-    /// counted in the answer, `UNJUDGED` may or may not match. `None` if there are no such keys.
-    others: Option<WindowView>,
-    /// Set if no window can answer the query. The raw events are then read instead of windows.
-    events: Option<Box<EventsRead>>,
-    names_beyond: bool,
-    groups: Vec<GroupKey>,
-    wants: Wants,
-    buckets: u32,
-    cells_max: usize,
-    metric_known: bool,
+    source: Source,
+    remaining: Remaining,
     watermark_ms: i64,
     applied_index: u64,
-    is_cut: bool,
+}
+
+enum Source {
+    Windows(Box<WindowsRead>),
+    /// No window can answer the query.
+    Events(Box<EventsRead>),
+}
+
+/// Opens the history files of a query.
+#[derive(Clone, Copy)]
+pub struct Openers<'a> {
+    pub windows: Opener<'a>,
+    pub events: RawOpener<'a>,
+}
+
+impl Openers<'_> {
+    /// Opens no file.
+    pub const NONE: Openers<'static> = Openers { windows: &|_| None, events: &|_| None };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,70 +67,26 @@ impl From<ScanStopped> for QueryFailed {
     }
 }
 
-/// The two groups of `__other__` keys: keys that the answer counts, and keys that may or may not
-/// match the query.
-const SELECTED: u32 = 0;
-const UNJUDGED: u32 = 1;
-
 impl ShardState {
-    /// Selects the keys and pins the windows that a query reads.
+    /// Pins the windows or events that a query reads.
     pub fn prepare(&self, query: &ShardQuery) -> PinnedQuery {
-        let selection = select(&self.keys, query);
-        let (events, nothing) = (self.events_of(query).map(Box::new), ScanPlan::default());
-        let plan = if events.is_some() { &nothing } else { &query.plan };
-        let history = self.windows.view_history(Some(&query.tenant), &plan.slices);
-        PinnedQuery {
-            view: self.windows.view(plan, selection.keys),
-            asked: (!history.is_empty())
-                .then(|| ShardQuery { plan: ScanPlan::default(), ..query.clone() }),
-            history,
-            may_be_beyond: selection.may_be_beyond,
-            others: (!selection.others.is_empty())
-                .then(|| self.view_others(&query.plan, &selection.others)),
-            events,
-            names_beyond: selection.names_beyond,
-            groups: selection.groups,
-            wants: query.wants,
-            buckets: query.plan.buckets,
-            cells_max: query.cells_max,
-            metric_known: selection.metric_known,
-            watermark_ms: self.watermark_ms(),
-            applied_index: self.applied_index,
-            is_cut: self.is_cut(plan)
-                || self.lacks_own(query, plan)
-                || lost_in(plan, self.lost_windows().of(&query.tenant)).next().is_some(),
-        }
-    }
-
-    /// Whether a query covers windows that are past their retention or were deleted under a shorter
-    /// one. The node that planned the query may not have known the current settings.
-    fn is_cut(&self, plan: &ScanPlan) -> bool {
-        let dropped_before_ms = Grain::ALL.map(|grain| {
-            let kept_from_ms = self.kept_from_ms(grain);
-            kept_from_ms.map_or(i64::MIN, |kept_from_ms| dropped_before_ms(grain, kept_from_ms))
-        });
-        let is_dropped = |slice: &Slice| slice.from_ms < dropped_before_ms[slice.grain as usize];
-        // Slices are sorted by time, and few queries begin early enough to reach deleted windows,
-        // so this check usually ends at once.
-        let newest_ms = dropped_before_ms.into_iter().fold(i64::MIN, i64::max);
-        plan.slices.iter().take_while(|slice| slice.from_ms < newest_ms).any(is_dropped)
-    }
-
-    fn view_others(&self, plan: &ScanPlan, others: &[(KeyId, bool)]) -> WindowView {
-        let slices = plan.slices.iter().map(|slice| Slice { bucket: 0, ..*slice }).collect();
-        let groups = others
-            .iter()
-            .map(|&(id, selected)| (id, if selected { SELECTED } else { UNJUDGED }))
-            .collect();
-        self.windows.view(&ScanPlan { slices, buckets: 1 }, KeyGroups::pairs(groups))
+        let (source, remaining) = match self.events_of(query) {
+            Some((events, remaining)) => (Source::Events(Box::new(events)), remaining),
+            None => {
+                let (windows, remaining) = self.windows_of(query);
+                (Source::Windows(Box::new(windows)), remaining)
+            }
+        };
+        let (watermark_ms, applied_index) = (self.watermark_ms(), self.applied_index);
+        PinnedQuery { source, remaining, watermark_ms, applied_index }
     }
 
     /// [`Self::prepare`] and [`PinnedQuery::run`] in one call.
     ///
     /// # Errors
-    /// The answer has more cells than the query allows.
+    /// The answer has more cells than the query allows, or needs a history file.
     pub fn query(&self, query: &ShardQuery) -> Result<PartialAnswer, QueryFailed> {
-        self.prepare(query).run(&|| false).map(PartialAnswer::with_cells_only)
+        self.prepare(query).run(Openers::NONE, &|| false).map(PartialAnswer::with_cells_only)
     }
 }
 
@@ -170,130 +122,73 @@ impl Groups {
     }
 }
 
-/// Sentinel for "no group".
-const NONE: u32 = u32::MAX;
-
 impl PinnedQuery {
-    /// Gives up reading some history files, and returns those that the query would have read. The
-    /// caller has to report them as gaps.
-    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
-        if let Some(events) = &mut self.events {
-            return events.leave_out(is_left_out);
+    /// Sets the hash keys of the tenant, which a query needs to count the users of raw events.
+    #[must_use]
+    pub fn with_identities(mut self, identities: Option<IdentityKeys>) -> Self {
+        if let Source::Events(events) = &mut self.source {
+            events.identities = identities;
         }
-        let left_out = self.history.leave_out(is_left_out);
-        if self.history.is_empty() {
-            self.asked = None;
-        }
-        left_out
+        self
     }
 
-    /// Opens the history files that are needed, and returns those that are not on this machine.
-    /// They have to be fetched, and the query prepared again.
-    pub fn open_history(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {
-        self.history.open(open)
-    }
-
-    /// Like [`Self::open_history`], for queries that read raw events. `identities` are the hash
-    /// keys of the tenant.
-    pub fn open_events(
-        &mut self,
-        identities: Option<IdentityKeys>,
-        open: RawOpener<'_>,
-    ) -> Vec<Arc<KeptFile>> {
-        self.events.as_mut().map_or_else(Vec::new, |events| events.open(identities, open))
-    }
-
-    /// Adds the windows from history files.
-    fn read_history(
-        &mut self,
-        cells: &mut CellMap,
-        other: &mut OtherEvents,
-        should_stop: &dyn Fn() -> bool,
-    ) -> Result<(), ScanStopped> {
-        let Some(query) = &self.asked else { return Ok(()) };
-        let mut groups = Groups::of(query, std::mem::take(&mut self.groups));
-        for part in self.history.parts() {
-            let part = part?;
-            // Indexed by the position of the key in the file.
-            let judged: Vec<(u32, Option<bool>)> = (0..part.keys().len() as u32)
-                .map(|place| {
-                    let Judged { group, other } = part
-                        .keys()
-                        .get(place)
-                        .map(|key| judge(query, key, self.may_be_beyond))
-                        .unwrap_or_default();
-                    (group.map_or(NONE, |group| groups.number(group)), other)
-                })
-                .collect();
-            let is_read = |place: u32| {
-                judged
-                    .get(place as usize)
-                    .is_some_and(|(group, other)| *group != NONE || other.is_some())
-            };
-            part.read(self.wants, &is_read, should_stop, &mut |bucket, window| {
-                let (group, is_other) = judged[window.key as usize];
-                match is_other {
-                    Some(true) => other.counted += window.events,
-                    Some(false) => other.unjudged += window.events,
-                    None => {}
-                }
-                if group != NONE {
-                    window.add_to(cells.cell(group, bucket)?)?;
-                }
-                Ok(())
-            })?;
-        }
-        self.groups = groups.all;
-        Ok(())
-    }
-
-    /// Runs the query. `should_stop` is called now and then and returns whether the deadline has
-    /// passed or the client is gone.
+    /// Reads until the query is done, or comes to a file that is not on this machine. Call it again
+    /// once that is fetched. No file stays open. `should_stop` is called now and then and returns
+    /// whether the deadline has passed or the client is gone.
     ///
     /// # Errors
-    /// See [`QueryFailed`].
-    pub fn run(mut self, should_stop: &dyn Fn() -> bool) -> Result<PartialAnswer, QueryFailed> {
-        if let Some(events) = self.events.take() {
-            let answer = events.count(should_stop)?;
-            return Ok(PartialAnswer {
-                watermark_ms: self.watermark_ms,
-                applied_index: self.applied_index,
-                ..answer
-            });
+    /// See [`QueryFailed`]. The query cannot continue afterwards.
+    pub fn read(
+        &mut self,
+        open: Openers<'_>,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<(), QueryFailed> {
+        let remaining = &mut self.remaining;
+        match &mut self.source {
+            Source::Windows(windows) => Ok(windows.read(remaining, open.windows, should_stop)?),
+            Source::Events(events) => events.read(remaining, open.events, should_stop),
         }
-        let groups = self.groups.len() as u32;
-        // History files may have groups that are not known yet.
-        let mut cells = if self.history.is_empty() {
-            CellMap::for_query(groups, self.buckets, self.cells_max, self.wants)
-        } else {
-            CellMap::new(groups, self.buckets, self.cells_max)
+    }
+
+    pub fn remaining(&self) -> &Remaining {
+        &self.remaining
+    }
+
+    /// Gives up reading one of the remaining files. The caller has to report it as a gap.
+    pub fn leave_out(&mut self, name: &str) {
+        self.remaining.leave_out(name);
+        if let Source::Events(events) = &mut self.source {
+            events.leave_out(name);
+        }
+    }
+
+    /// Returns the answer.
+    ///
+    /// # Errors
+    /// [`QueryFailed::History`] if something has not been read, because a missing file must not
+    /// look like missing events.
+    pub fn finish(self) -> Result<PartialAnswer, QueryFailed> {
+        let Self { source, remaining, watermark_ms, applied_index } = self;
+        if !remaining.is_empty() {
+            return Err(QueryFailed::History);
+        }
+        let answer = match source {
+            Source::Windows(windows) => windows.finish(),
+            Source::Events(events) => events.finish(),
         };
-        self.view.scan(self.wants, &mut cells, should_stop)?;
-        let mut other = OtherEvents { names_beyond: self.names_beyond, ..OtherEvents::default() };
-        if let Some(others) = &self.others {
-            let mut counts = CellMap::new(2, 1, 2);
-            others.scan(Wants::default(), &mut counts, should_stop)?;
-            for cell in counts.into_cells() {
-                let events =
-                    if cell.group == SELECTED { &mut other.counted } else { &mut other.unjudged };
-                *events += cell.values.count;
-            }
-        }
-        let mut tiers = self.history.tiers();
-        tiers.hot = tiers.has_files() && cells.has_cells();
-        self.read_history(&mut cells, &mut other, should_stop)?;
-        let (cells, counts) = self.view.finish(cells);
-        Ok(PartialAnswer {
-            groups: self.groups,
-            cells,
-            counts,
-            metric_known: self.metric_known,
-            watermark_ms: self.watermark_ms,
-            applied_index: self.applied_index,
-            other,
-            is_cut: self.is_cut,
-            gaps: Vec::new(),
-            tiers,
-        })
+        Ok(PartialAnswer { watermark_ms, applied_index, ..answer })
+    }
+
+    /// [`Self::read`] and [`Self::finish`] in one call.
+    ///
+    /// # Errors
+    /// Those of both.
+    pub fn run(
+        mut self,
+        open: Openers<'_>,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<PartialAnswer, QueryFailed> {
+        self.read(open, should_stop)?;
+        self.finish()
     }
 }

@@ -399,7 +399,7 @@ fn too_many_cells_and_a_deadline_end_a_query() {
     assert_eq!(state.query(&query), Err(QueryFailed::TooManyCells { cells_max: 3 }));
     let allowed = ShardQuery { cells_max: 4, ..query };
     assert_eq!(state.query(&allowed).expect("four cells").cells.len(), 4);
-    assert_eq!(state.prepare(&allowed).run(&|| true), Err(QueryFailed::Cancelled));
+    assert_eq!(state.prepare(&allowed).run(Openers::NONE, &|| true), Err(QueryFailed::Cancelled));
 }
 
 proptest! {

@@ -19,6 +19,7 @@ mod list;
 mod lost;
 mod own_retention;
 mod parts;
+mod remaining;
 mod small_raw;
 mod superseded;
 mod view;
@@ -38,8 +39,9 @@ pub use leaving::{Leaving, LeavingFile, LeavingFiles, LeavingRow, PlainRow, Plai
 pub(super) use list::SavedList;
 pub use lost::LostWindows;
 pub use own_retention::OwnGone;
+pub use remaining::Remaining;
 pub use superseded::{NotCounted, Superseded};
-pub use view::{FileWindow, HistoryView, OpenHistory, Opener};
+pub use view::{FileWindow, HistoryView, OpenHistory, OpenPart, Opener};
 
 use self::list::FileList;
 use super::block::Block;

@@ -1,13 +1,15 @@
 //! History: windows and raw events that are in files instead of memory. Reads them for queries, and
 //! proposes the log entries that move them.
 
+pub(super) mod rounds;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{StreamExt, TryStreamExt, stream};
 use tallymesh_protocol::aggregate::Wants;
@@ -20,6 +22,7 @@ use tallymesh_protocol::time::Grain;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::pinned::PinnedWindows;
 use tallymesh_storage::windows::{KeptFile, OpenHistory, ScanStopped};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::LocalShards;
@@ -28,12 +31,9 @@ use crate::shard::Shard;
 
 /// Maximum wait for an entry to be committed.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(30);
-/// Number of files that a query asks for at a time; the share of each shard is rounded up. Downloads
-/// are served in order, so a query that asked for all at once would make every other one wait.
+/// Number of files that a query asks for at a time. Downloads are served in order, so a query that
+/// asked for all at once would make every other one wait.
 const QUERY_FETCHES_MAX: usize = 32;
-/// Size of the files that a query fetches before it reads and closes them, in bytes. Those of one
-/// shard are fetched together even if they are larger.
-const ROUND_BYTES_MAX: u64 = 64 << 20;
 /// How long a search that has the file it needs waits for those that it reads ahead.
 const READ_AHEAD_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -103,6 +103,8 @@ pub trait HistoryReader: Send + Sync {
     }
     /// Deletes cached files until the disk has ample room, even after `bytes` more are written.
     fn shrink_cache(&self, _bytes: u64) {}
+    /// Makes a file the last to leave the cache, if it is there. Never waits.
+    fn note_use(&self, _kept: &KeptFile) {}
     /// Opens a file that is on this machine. Never uses the network.
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>>;
     /// Opens a file, downloading it first if necessary. Fails with the reason if it cannot be read.
@@ -141,52 +143,43 @@ pub struct HistoryStatus {
     pub shelf_bytes: u64,
 }
 
-/// Files that were fetched for a query, by name.
-pub(super) type Fetched = HashMap<String, Arc<dyn OpenHistory>>;
-
-/// What fetching has found out about the files that a metric query needs, by name.
-#[derive(Clone, Default)]
-pub(super) struct QueryFiles {
-    pub windows: Fetched,
-    pub events: HashMap<String, Arc<dyn OpenRaw>>,
-    /// The commands that restore archived files. Empty unless the query allows gaps.
-    pub archived: HashMap<String, String>,
+/// The files that a search has fetched last.
+#[derive(Default)]
+pub(super) struct SearchFiles {
+    fetched: HashMap<String, Arc<dyn OpenRaw>>,
+    _room: Option<OwnedSemaphorePermit>,
 }
 
-/// The files that the shards of a query lack.
-pub(super) type Missing = BTreeMap<ShardId, Vec<Arc<KeptFile>>>;
-
-/// Returns how many shards are fetched for next, given the bytes that each lacks. At least one.
-fn shards_of_round(bytes: impl Iterator<Item = u64>) -> usize {
-    let mut total = 0;
-    let fitting = bytes.take_while(|bytes| {
-        total += bytes;
-        total <= ROUND_BYTES_MAX
-    });
-    fitting.count().max(1)
+impl SearchFiles {
+    pub fn get(&self, kept: &KeptFile) -> Option<Arc<dyn OpenRaw>> {
+        self.fetched.get(&kept.file.name).cloned()
+    }
 }
 
-/// Runs fetches `at_once` at a time, and gives up at the first failure.
+/// The error of a query whose file of windows or events cannot be fetched.
+pub(super) fn range_unread(why: &str) -> Problem {
+    unavailable(format!("{RANGE_UNREAD}: {why}"))
+}
+
+/// The error of a search or a journey whose file cannot be fetched.
+pub(super) fn events_unread(why: &str) -> Problem {
+    unavailable(format!("{EVENTS_UNREAD}: {why}"))
+}
+
+/// Runs fetches side by side, and gives up at the first failure.
 async fn fetch_all<T>(
-    fetches: Vec<impl Future<Output = Result<T, Problem>>>,
-    at_once: usize,
+    fetches: Vec<impl Future<Output = Result<(String, T), Problem>>>,
     until: Instant,
-) -> Result<Vec<T>, Problem> {
-    let fetched = stream::iter(fetches).buffer_unordered(at_once).try_collect();
+) -> Result<HashMap<String, T>, Problem> {
+    let fetched = stream::iter(fetches).buffer_unordered(QUERY_FETCHES_MAX).try_collect();
     tokio::time::timeout_at(until, fetched).await.map_err(|_| store_timed_out())?
 }
 
 fn store_timed_out() -> Problem {
     unavailable(
-        "the history store did not answer in time; the files that have arrived are cached, so ask \
-         again, or with a longer `timeout_ms`",
+        "the history store did not answer in time; ask for a shorter range, or with a longer \
+         `timeout_ms`. The files that have arrived are cached as far as `lake.warm` has room",
     )
-}
-
-enum Opened {
-    Windows(Arc<dyn OpenHistory>),
-    Events(Arc<dyn OpenRaw>),
-    Archived { restore: String },
 }
 
 impl LocalShards {
@@ -208,6 +201,13 @@ impl LocalShards {
         }
     }
 
+    fn reader(&self) -> Result<&dyn HistoryReader, Problem> {
+        let reader = self.inner.history.get().map(Arc::as_ref);
+        reader.ok_or_else(|| {
+            unavailable("a part of the range is in files, which this node cannot read yet")
+        })
+    }
+
     pub(super) fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
         self.inner.history.get()?.open_kept(kept)
     }
@@ -216,111 +216,41 @@ impl LocalShards {
         self.inner.history.get()?.open_raw(kept)
     }
 
-    /// Takes the first shards out of `missing`, and fetches their files. Returns them together with
-    /// those that each shard had in `held`. A file that the store refuses fails only its own shard.
-    pub(super) async fn fetch_round(
-        &self,
-        others: &dyn OtherCopies,
-        missing: &mut Missing,
-        held: &BTreeMap<ShardId, QueryFiles>,
-        allows_gaps: bool,
-        until: Instant,
-    ) -> Vec<(ShardId, Result<QueryFiles, Problem>)> {
-        let bytes = missing.values().map(|files| files.iter().map(|kept| kept.file.bytes).sum());
-        let shards = shards_of_round(bytes);
-        let round: Vec<_> = std::iter::from_fn(|| missing.pop_first()).take(shards).collect();
-        let total: usize = round.iter().map(|(_, lacked)| lacked.len()).sum();
-        let fetching = round.into_iter().map(|(shard, lacked)| async move {
-            let at_once = (QUERY_FETCHES_MAX * lacked.len()).div_ceil(total);
-            let mut files = held.get(&shard).cloned().unwrap_or_default();
-            let fetched = self
-                .fetch_for_query(others, &lacked, allows_gaps, &mut files, at_once, until)
-                .await;
-            (shard, fetched.map(|()| files))
-        });
-        join_all(fetching).await
-    }
-
-    /// Fetches the files that a metric query lacks, and adds them to `files`.
-    ///
-    /// # Errors
-    /// Why one of them is not available before the deadline. With `allows_gaps`, an archived file
-    /// is no error.
-    async fn fetch_for_query(
-        &self,
-        others: &dyn OtherCopies,
-        missing: &[Arc<KeptFile>],
-        allows_gaps: bool,
-        files: &mut QueryFiles,
-        at_once: usize,
-        until: Instant,
-    ) -> Result<(), Problem> {
-        let reader = self.inner.history.get().ok_or_else(|| {
-            unavailable("a part of the range is in files, which this node cannot read yet")
-        })?;
-        let fetching = missing.iter().map(|kept| async move {
-            let opened = if kept.file.is_raw() {
-                reader.fetch_raw(others, kept).await.map(Opened::Events)
-            } else {
-                reader.fetch(others, kept).await.map(Opened::Windows)
-            };
-            let opened = opened.or_else(|Unread { why, restore }| {
-                let problem = unavailable(format!("{RANGE_UNREAD}: {why}"));
-                match restore {
-                    Some(restore) if allows_gaps => Ok(Opened::Archived { restore }),
-                    Some(_) => Err(gap::offer(problem)),
-                    None => Err(problem),
-                }
-            });
-            Ok((kept.file.name.clone(), opened?))
-        });
-        for (name, opened) in fetch_all(fetching.collect(), at_once, until).await? {
-            match opened {
-                Opened::Windows(open) => drop(files.windows.insert(name, open)),
-                Opened::Events(open) => drop(files.events.insert(name, open)),
-                Opened::Archived { restore } => drop(files.archived.insert(name, restore)),
-            }
-        }
-        Ok(())
-    }
-
     async fn fetch_one_raw(
         &self,
         others: &dyn OtherCopies,
         kept: &KeptFile,
     ) -> Result<(String, Arc<dyn OpenRaw>), Problem> {
-        let reader = self.inner.history.get().ok_or_else(|| {
-            unavailable("some of the events are in files, which this node cannot read yet")
-        })?;
-        let open = reader
-            .fetch_raw(others, kept)
-            .await
-            .map_err(|detail| unavailable(format!("{EVENTS_UNREAD}: {detail}")))?;
+        let reader = self.reader()?;
+        let open =
+            reader.fetch_raw(others, kept).await.map_err(|unread| events_unread(&unread.why))?;
         Ok((kept.file.name.clone(), open))
     }
 
-    /// Fetches files of raw events. Returns them by name.
+    /// Opens files of raw events that are needed together, fetching them if necessary. Returns them
+    /// by name.
     ///
     /// # Errors
     /// Why one of them is not available before the deadline.
     pub(super) async fn fetch_raw(
         &self,
         others: &dyn OtherCopies,
-        missing: &[Arc<KeptFile>],
+        files: &[Arc<KeptFile>],
         until: Instant,
     ) -> Result<HashMap<String, Arc<dyn OpenRaw>>, Problem> {
-        let fetching = missing.iter().map(|kept| self.fetch_one_raw(others, kept)).collect();
-        Ok(fetch_all(fetching, QUERY_FETCHES_MAX, until).await?.into_iter().collect())
+        fetch_all(files.iter().map(|kept| self.fetch_one_raw(others, kept)).collect(), until).await
     }
 
-    /// Like [`Self::fetch_raw`], for a search. All files but the first are read ahead and may turn
-    /// out not to be needed, so they are left out if they are unreadable or late.
+    /// Fetches files of raw events for a search. All but the first are read ahead and may turn out
+    /// not to be needed, so they are left out if they are unreadable or late.
     pub(super) async fn fetch_raw_ahead(
         &self,
         others: &dyn OtherCopies,
         missing: &[Arc<KeptFile>],
         until: Instant,
-    ) -> Result<HashMap<String, Arc<dyn OpenRaw>>, Problem> {
+    ) -> Result<SearchFiles, Problem> {
+        let room = tokio::time::timeout_at(until, self.inner.room.hold(missing)).await;
+        let room = room.map_err(|_| store_timed_out())?;
         let mut fetching: FuturesOrdered<_> =
             missing.iter().map(|kept| self.fetch_one_raw(others, kept)).collect();
         let first = tokio::time::timeout_at(until, fetching.next()).await;
@@ -332,7 +262,7 @@ impl LocalShards {
         {
             fetched.insert(name, open);
         }
-        Ok(fetched)
+        Ok(SearchFiles { fetched, _room: Some(room) })
     }
 
     /// Fetches files of windows for a reader that needs all of them.
@@ -344,14 +274,15 @@ impl LocalShards {
         others: &dyn OtherCopies,
         missing: &[Arc<KeptFile>],
         timeout: Duration,
-    ) -> Result<Fetched, Problem> {
-        let (mut files, until) = (QueryFiles::default(), Instant::now() + timeout);
-        let fetched = self
-            .fetch_for_query(others, missing, false, &mut files, QUERY_FETCHES_MAX, until)
-            .await;
-        // These readers cannot ask for gaps, so none are offered.
-        fetched.map_err(|problem| Problem { field: None, ..problem })?;
-        Ok(files.windows)
+    ) -> Result<HashMap<String, Arc<dyn OpenHistory>>, Problem> {
+        let reader = self.reader()?;
+        let fetch = |kept| async move {
+            let open =
+                reader.fetch(others, kept).await.map_err(|unread| range_unread(&unread.why))?;
+            Ok((kept.file.name.clone(), open))
+        };
+        let fetches = missing.iter().map(|kept| &**kept).map(fetch).collect();
+        fetch_all(fetches, Instant::now() + timeout).await
     }
 
     /// Opens the files that pinned windows need, fetching them if necessary. Costs nothing if all

@@ -4,29 +4,21 @@ pub mod audit;
 pub mod cardinality;
 pub mod events;
 pub mod journeys;
+mod metrics;
 mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
-use parking_lot::Mutex;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::hash::{IdentityKeys, ShardId};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::key::MetricKind;
-use tallymesh_protocol::query::answer::PartialAnswer;
-use tallymesh_protocol::query::gap::{self, GAPS_MAX, Gap};
-use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_storage::clock::Clock;
-use tallymesh_storage::shard::QueryFailed;
-use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
 use super::append::LEADER_CHECK_INTERVAL;
-use super::history::{Missing, QueryFiles};
 use super::problems::timed_out;
 use super::replicas::Slot;
 use super::{ClusterContext, LocalShards};
@@ -54,198 +46,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// A query, with the data that its worker threads need.
-#[derive(Clone)]
-struct QueryRun {
-    query: Arc<ShardQuery>,
-    clock: Arc<dyn Clock>,
-    deadline: Duration,
-    cancelled: Arc<AtomicBool>,
-    answered: Arc<AtomicU32>,
-    local: LocalShards,
-    /// The keys that hash users and sessions of the query's tenant.
-    identities: Option<IdentityKeys>,
-    /// Files that were fetched for shards that have not answered yet.
-    files: Arc<BTreeMap<ShardId, QueryFiles>>,
-    /// Files that the query needs and that are not on this machine. They are fetched later, because
-    /// these threads do not wait for the network.
-    missing: Arc<Mutex<Missing>>,
-}
-
-impl QueryRun {
-    fn should_stop(&self) -> bool {
-        self.cancelled.load(Ordering::Relaxed) || self.clock.monotonic() >= self.deadline
-    }
-
-    /// Computes the answer of a shard. Also returns the time at which its state was read.
-    fn answer(&self, shard: &Shard) -> (ShardAnswer, Duration) {
-        // The closed timestamp is read before the state, so that every event missing from the state
-        // has a later log time.
-        let closed_timestamp_ms = shard.closed_timestamp_ms().unwrap_or(i64::MIN);
-        let (mut prepared, watermark_ms, seen_at) = {
-            let applied = shard.parts.state.read();
-            if shard.parts.stop.has_partial_entry() {
-                let detail = format!("shard {} stopped during the query", shard.parts.id);
-                return (
-                    Err(Problem::new(ErrorCode::ShardUnavailable, detail)),
-                    self.clock.monotonic(),
-                );
-            }
-            (
-                applied.state.prepare(&self.query),
-                applied.state.watermark_at_ms(closed_timestamp_ms),
-                self.clock.monotonic(),
-            )
-        };
-        let none = QueryFiles::default();
-        let QueryFiles { windows, events, archived } =
-            self.files.get(&shard.parts.id).unwrap_or(&none);
-        let left_out = prepared.leave_out(&|kept| archived.contains_key(&kept.file.name));
-        let gaps = left_out.iter().filter_map(|kept| {
-            Gap::of(&kept.file, &self.query.plan, archived.get(&kept.file.name)?)
-        });
-        let gaps = gap::bounded(gaps.collect(), GAPS_MAX);
-        let mut missing = prepared.open_history(&|kept| {
-            windows.get(&kept.file.name).cloned().or_else(|| self.local.open_kept(kept))
-        });
-        if matches!(self.query.metric, MetricSelector::Events(_)) {
-            let open = |kept: &KeptFile| {
-                events.get(&kept.file.name).cloned().or_else(|| self.local.open_raw(kept))
-            };
-            missing.extend(prepared.open_events(self.identities, &open));
-        }
-        if !missing.is_empty() {
-            self.missing.lock().insert(shard.parts.id, missing);
-            return (Err(unreadable_file()), seen_at);
-        }
-        // Checks for cancellation, because acquiring the lock may have taken a long time.
-        let scanned = if self.should_stop() {
-            Err(QueryFailed::Cancelled)
-        } else {
-            prepared.run(&|| self.should_stop())
-        };
-        let answer = scanned.map(|answer| PartialAnswer { watermark_ms, gaps, ..answer }).map_err(
-            |failed| match failed {
-                QueryFailed::TooManyCells { cells_max } => Problem::new(
-                    ErrorCode::TooManyCells,
-                    format!(
-                        "the answer has more than {cells_max} cells (groups x steps): ask for \
-                             a shorter range, a coarser step or fewer groups"
-                    ),
-                )
-                .limit(cells_max as u64),
-                QueryFailed::Cancelled => timed_out(),
-                QueryFailed::History => unreadable_file(),
-                QueryFailed::TooMuch { bytes, bytes_max } => Problem::new(
-                    ErrorCode::BadRange,
-                    format!(
-                        "no metric has what is asked, and in one shard of {} it would take {} \
-                             MiB of events to answer: ask for a shorter range, or define a metric",
-                        self.local.count(),
-                        bytes >> 20
-                    ),
-                )
-                .field("range")
-                .limit(bytes_max),
-            },
-        );
-        self.answered.fetch_add(u32::from(answer.is_ok()), Ordering::Relaxed);
-        (answer, seen_at)
-    }
-}
-
-fn unreadable_file() -> Problem {
-    Problem::new(
-        ErrorCode::ShardUnavailable,
-        "a part of the range is in a file of history that cannot be read",
-    )
-}
-
 impl LocalShards {
-    /// Queries the replicas on this node. A follower first asks the leader which log index it has
-    /// to reach.
-    pub async fn query(
-        &self,
-        cluster: &dyn ClusterContext,
-        shards: &[ShardId],
-        query: Arc<ShardQuery>,
-        timeout: Duration,
-        as_follower: bool,
-        answered: Arc<AtomicU32>,
-    ) -> ShardAnswers {
-        let (inner, clock) = (&self.inner, self.options().clock.clone());
-        let began = clock.monotonic();
-        let until = Instant::now() + timeout;
-        let cancelled = Arc::new(AtomicBool::new(false));
-        let _cancel = CancelOnDrop(cancelled.clone());
-        let mut run = QueryRun {
-            identities: matches!(query.metric, MetricSelector::Events(_))
-                .then(|| cluster.identities(&Tenant::new(&query.tenant)))
-                .flatten(),
-            query,
-            clock: clock.clone(),
-            deadline: began + timeout,
-            cancelled,
-            answered,
-            local: self.clone(),
-            files: Arc::default(),
-            missing: Arc::default(),
-        };
-
-        let barriers =
-            join_all(shards.iter().map(|shard| self.barrier(cluster, *shard, until, as_follower)))
-                .await;
-        let mut answers: Vec<(ShardId, ShardAnswer)> = Vec::with_capacity(barriers.len());
-        let mut running: Vec<Arc<Shard>> = Vec::with_capacity(barriers.len());
-        for ready in barriers {
-            match ready {
-                Ok(shard) => running.push(shard),
-                Err((shard, problem)) => answers.push((shard, Err(problem))),
-            }
-        }
-        let (ready, mut waiting, mut oldest) = (running.clone(), Missing::new(), None);
-        loop {
-            let mut batches: Vec<Vec<Arc<Shard>>> = vec![Vec::new(); inner.query_threads.max(1)];
-            let count = batches.len();
-            running
-                .iter()
-                .enumerate()
-                .for_each(|(i, shard)| batches[i % count].push(shard.clone()));
-            let batches = batches.into_iter().filter(|batch| !batch.is_empty());
-            let mut computed: Vec<(ShardId, ShardAnswer)> = Vec::with_capacity(running.len());
-            for (seen_at, answered) in
-                join_all(batches.map(|batch| self.compute(batch, run.clone(), until))).await
-            {
-                oldest = seen_at.into_iter().chain(oldest).min();
-                computed.extend(answered);
-            }
-            waiting.append(&mut run.missing.lock());
-            answers.extend(computed.into_iter().filter(|(shard, _)| !waiting.contains_key(shard)));
-            if waiting.is_empty() {
-                break;
-            }
-            // The shards that lack files are queried again from the start, so that each answer
-            // reflects a single point in time.
-            let (allows_gaps, files) = (run.query.allows_gaps, Arc::make_mut(&mut run.files));
-            files.retain(|shard, _| waiting.contains_key(shard));
-            running.clear();
-            for (id, fetched) in
-                self.fetch_round(cluster, &mut waiting, files, allows_gaps, until).await
-            {
-                match fetched {
-                    Ok(fetched) => {
-                        files.insert(id, fetched);
-                        running.extend(ready.iter().find(|shard| shard.parts.id == id).cloned());
-                    }
-                    Err(problem) => answers.push((id, Err(problem))),
-                }
-            }
-        }
-        answers.sort_by_key(|(shard, _)| *shard);
-        let freshness = clock.monotonic().saturating_sub(oldest.unwrap_or(began));
-        ShardAnswers { answers, freshness }
-    }
-
     /// Waits until the shard's state includes every write that was acknowledged before the call.
     async fn barrier(
         &self,
@@ -288,45 +89,6 @@ impl LocalShards {
                     return Err(unavailable(format!("shard {shard} is led by another node now")));
                 }
                 Err(_) => {}
-            }
-        }
-    }
-
-    async fn compute(
-        &self,
-        shards: Vec<Arc<Shard>>,
-        run: QueryRun,
-        until: Instant,
-    ) -> (Option<Duration>, Vec<(ShardId, ShardAnswer)>) {
-        let ids: Vec<ShardId> = shards.iter().map(|shard| shard.parts.id).collect();
-        let failed =
-            |problem: Problem| (None, ids.iter().map(|id| (*id, Err(problem.clone()))).collect());
-        let permit =
-            match tokio::time::timeout_at(until, self.inner.query_permits.clone().acquire_owned())
-                .await
-            {
-                Ok(Ok(permit)) => permit,
-                Ok(Err(_)) | Err(_) => return failed(timed_out()),
-            };
-        let work = move || {
-            // The permit is held until the computation ends, even if the caller has stopped
-            // waiting.
-            let _permit = permit;
-            let mut oldest: Option<Duration> = None;
-            let answer = |shard: Arc<Shard>| {
-                let (answer, seen_at) = run.answer(&shard);
-                oldest = oldest.into_iter().chain([seen_at]).min();
-                (shard.parts.id, answer)
-            };
-            let answers: Vec<_> = shards.into_iter().map(answer).collect();
-            (oldest, answers)
-        };
-        match self.options().blocking.run(work).await {
-            Ok(answers) => answers,
-            Err(error) => {
-                let shards: Vec<u16> = ids.iter().map(|id| id.0).collect();
-                tracing::error!(?shards, %error, "query computation failed");
-                failed(Problem::new(ErrorCode::Internal, "computing the answer failed"))
             }
         }
     }

@@ -24,6 +24,9 @@ use super::{Export, SHARD_TIMEOUT};
 
 /// Limit for the windows of one grain that are decoded from history files at a time, in bytes.
 const DECODED_BYTES_MAX: usize = 32 << 20;
+/// Size of the history files of one grain that are open at once, in bytes, unless a single day
+/// has more.
+const FILES_BYTES_MAX: u64 = 64 << 20;
 
 type Windows = Box<dyn Iterator<Item = WindowRow> + Send>;
 
@@ -165,7 +168,7 @@ pub enum ReadError {
     /// The shard does not respond, another node leads it, or this node lacks its metrics.
     NoAnswer,
     Unopened(Vec<Unreadable>),
-    /// The files are open, but one is damaged, or their windows need too much memory together.
+    /// A file is damaged, or the files or their windows need too much memory together.
     Undecodable,
 }
 
@@ -198,6 +201,9 @@ impl RollupReader {
         let epoch = export.epoch();
         let (index, keys, pinned, expired, lost) =
             look(&export.router, shard, pin).await.ok_or(ReadError::NoAnswer)?;
+        if pinned.iter().any(|(_, windows)| windows.exceeds_files(FILES_BYTES_MAX)) {
+            return Err(ReadError::Undecodable);
+        }
         export.router.know_definitions_of(shard).await.map_err(|_| ReadError::NoAnswer)?;
         let agreed = export.router.agreed();
         let mut grains = Vec::with_capacity(pinned.len());

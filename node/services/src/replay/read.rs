@@ -4,7 +4,7 @@
 mod opener;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,8 +24,8 @@ use tallymesh_protocol::replay::{Days, is_within, stretches_of};
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use tallymesh_storage::journeys::WithRows;
 use tallymesh_storage::raw::PinnedRaw;
-use tallymesh_storage::shard::PinnedQuery;
 use tallymesh_storage::shard::replay::Holders;
+use tallymesh_storage::shard::{Openers, PinnedQuery, QueryFailed};
 use tallymesh_storage::windows::{KeptFile, ScanStopped};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -423,13 +423,13 @@ fn by_day(
     history: &Arc<History>,
     waits: &Handle,
 ) -> Result<Vec<u64>, ReplayError> {
-    let mut files = history.windows_in_order(router, counted.open_history(&|_| None));
-    let mut opened = HashMap::new();
-    while let Some((kept, Ok(open))) = waits.block_on(files.next()) {
-        opened.insert(kept.file.name.clone(), open);
-    }
-    let open = |kept: &KeptFile| opened.get(&kept.file.name).cloned();
-    if let Some(kept) = counted.open_history(&open).first() {
+    let needed = counted.remaining().files().iter().cloned().collect();
+    let files = RefCell::new(history.windows_in_order(router, needed));
+    // The query asks for its files in this order.
+    let windows = &|_: &KeptFile| waits.block_on(files.borrow_mut().next())?.1.ok();
+    let failed = |error: QueryFailed| ReplayError::Transient(error.to_string());
+    counted.read(Openers { windows, ..Openers::NONE }, &|| false).map_err(failed)?;
+    if let Some(kept) = counted.remaining().files().front() {
         let why = "it has windows of these days, and cannot be read now".to_owned();
         return Err(ReplayError::Unreadable(UnreadableFile {
             file: kept.file.name.clone(),
@@ -437,10 +437,7 @@ fn by_day(
             is_raw: false,
         }));
     }
-    let answer = counted
-        .run(&|| false)
-        .map_err(|error| ReplayError::Transient(error.to_string()))?
-        .with_cells_only();
+    let answer = counted.finish().map_err(failed)?.with_cells_only();
     let mut events =
         vec![0; answer.cells.iter().map(|cell| cell.bucket as usize + 1).max().unwrap_or(0)];
     answer.cells.iter().for_each(|cell| events[cell.bucket as usize] += cell.values.count);

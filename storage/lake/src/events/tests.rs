@@ -25,7 +25,7 @@ use tallymesh_storage::disk::SimDisk;
 use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::raw::{Looked, OpenRaw, RawEvent};
 use tallymesh_storage::shard::held::TableOf;
-use tallymesh_storage::shard::{ShardOptions, ShardState, initial_settings};
+use tallymesh_storage::shard::{Openers, ShardOptions, ShardState, initial_settings};
 
 use super::columns::Typing;
 use super::*;
@@ -146,12 +146,13 @@ fn counted_by(
         apart: None,
         allows_gaps: false,
     };
-    let mut prepared = state.prepare(&query);
     let opener = |kept: &tallymesh_storage::windows::KeptFile| {
         open.open(&kept.file, kept.content()?).ok().map(|open| open as Arc<dyn OpenRaw>)
     };
-    assert!(prepared.open_events(None, &opener).is_empty());
-    let answer = prepared.run(&|| false).expect("an answer");
+    let answer = state
+        .prepare(&query)
+        .run(Openers { events: &opener, ..Openers::NONE }, &|| false)
+        .expect("an answer");
     let row = |cell: &Cell| {
         (answer.groups[cell.group as usize][0].clone(), cell.values.count, cell.values.sum)
     };

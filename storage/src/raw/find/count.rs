@@ -19,7 +19,7 @@ use super::codes::{CUT, Codes, UNKNOWN};
 use super::{PinnedRaw, RawOpener};
 use crate::raw::part::RawPart;
 use crate::raw::tally::{Counted, Row, Tally, Verdict};
-use crate::windows::ScanStopped;
+use crate::windows::{Remaining, ScanStopped};
 
 /// Maximum number of verdicts that are remembered. Events of further kinds are judged one by one.
 const VERDICTS_MAX: usize = 1 << 15;
@@ -37,12 +37,13 @@ pub(crate) struct Needs {
 }
 
 impl PinnedRaw {
-    /// Passes the events that [`Self::read`] would find to `tally`, in the same order.
+    /// Passes the events that [`Self::read_remaining`] would find to `tally`, in the same order.
     ///
     /// # Errors
     /// As [`Self::read`].
     pub(crate) fn count(
         &self,
+        remaining: &mut Remaining,
         asked: &ShardEventsQuery,
         needs: &Needs,
         open: RawOpener<'_>,
@@ -69,21 +70,24 @@ impl PinnedRaw {
             sessions: needs.sessions,
             should_stop,
         };
-        let mut batches = Batches {
-            counted: &counted,
-            tenant: &asked.tenant,
-            first: self.first,
-            names: PropertyNames::new(needs.deciding.properties.clone()),
-            codes: self.codes.take(&needs.deciding.properties, self.first_held..self.next),
-            known: Known::default(),
-            scratch: Scratch::default(),
-        };
-        let read = self.each_part(asked, should_stop, &mut |part| batches.count(part, tally));
-        self.codes.put(batches.codes);
-        read?;
-        self.left
-            .iter()
-            .try_for_each(|kept| open(kept).ok_or(ScanStopped::History)?.count(&counted, tally))
+        if remaining.begin() {
+            let mut batches = Batches {
+                counted: &counted,
+                tenant: &asked.tenant,
+                first: self.first,
+                names: PropertyNames::new(needs.deciding.properties.clone()),
+                codes: self.codes.take(&needs.deciding.properties, self.first_held..self.next),
+                known: Known::default(),
+                scratch: Scratch::default(),
+            };
+            let read = self.each_part(asked, should_stop, &mut |part| batches.count(part, tally));
+            self.codes.put(batches.codes);
+            read?;
+        }
+        while let Some((_, file)) = remaining.open_next(open) {
+            file.count(&counted, tally)?;
+        }
+        Ok(())
     }
 }
 

@@ -3,9 +3,7 @@
 
 mod groups;
 
-use std::sync::Arc;
-
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 use tallymesh_protocol::aggregate::{Accumulator, Last, Wants};
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::Event;
@@ -21,30 +19,48 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 
 use self::groups::{GroupsSeen, Overflow};
 use super::QueryFailed;
-use crate::raw::{Needs, OpenRaw, PinnedRaw, RawEvent, RawOpener, Row, Tally, Verdict};
+use crate::raw::{Needs, PinnedRaw, RawEvent, RawOpener, Row, Tally, Verdict};
 use crate::shard::ShardState;
-use crate::windows::{CellMap, KeptFile, ScanStopped, slice_at};
+use crate::windows::{CellMap, Remaining, ScanStopped, slice_at};
 
 /// Maximum amount of data that one query may read from a shard, in stored bytes.
 const READ_BYTES_MAX: u64 = 1 << 30;
 /// Number of groups whose cells are found in a table instead of by a hash, if there are few steps.
 const DENSE_GROUPS: u32 = 256;
 
-/// The events to aggregate, as they were at one log index.
+/// The events to aggregate, as they were at one log index, and what has been added up so far.
 pub struct EventsRead {
     pinned: PinnedRaw,
     query: ShardQuery,
     read: AdHocQuery,
     asked: ShardEventsQuery,
     metric_known: bool,
-    /// Open history files, by name.
-    open: HashMap<String, Arc<dyn OpenRaw>>,
-    identities: Option<IdentityKeys>,
+    pub identities: Option<IdentityKeys>,
+    /// `None` before the first read.
+    counts: Option<Counts>,
+    is_second_pass: bool,
+}
+
+/// What one pass over the events has added up.
+struct Counts {
+    groups: GroupsSeen,
+    cells: CellMap,
+    overflow: Overflow,
+    /// Set if properties of some events are missing.
+    is_cut: bool,
+}
+
+impl Counts {
+    fn new(query: &ShardQuery, groups: GroupsSeen) -> Self {
+        let dense = query.apart.as_ref().map_or(DENSE_GROUPS, |apart| apart.len() as u32 + 1);
+        let cells = CellMap::new(dense, query.plan.buckets, query.cells_max);
+        Self { groups, cells, overflow: Overflow::default(), is_cut: false }
+    }
 }
 
 impl ShardState {
     /// Pins the events that a query needs. `None` if windows can answer it.
-    pub(super) fn events_of(&self, query: &ShardQuery) -> Option<EventsRead> {
+    pub(super) fn events_of(&self, query: &ShardQuery) -> Option<(EventsRead, Remaining)> {
         let MetricSelector::Events(read) = &query.metric else { return None };
         let slices = &query.plan.slices;
         let (from_ms, to_ms) = slices
@@ -64,15 +80,19 @@ impl ShardState {
         };
         let is_known =
             |name: &String| self.keys.metric(MetricKind::Default, &query.tenant, name).is_some();
-        Some(EventsRead {
-            pinned: self.pin_raw(&asked).arrived_by(read.as_of_ms.unwrap_or(i64::MAX)),
+        let pinned = self.pin_raw(&asked).arrived_by(read.as_of_ms.unwrap_or(i64::MAX));
+        let remaining = pinned.remaining();
+        let events = EventsRead {
+            pinned,
             metric_known: read.names.as_ref().is_none_or(|names| names.iter().any(is_known)),
             query: query.clone(),
             read: AdHocQuery::clone(read),
             asked,
-            open: HashMap::new(),
             identities: None,
-        })
+            counts: None,
+            is_second_pass: false,
+        };
+        Some((events, remaining))
     }
 }
 
@@ -89,11 +109,7 @@ struct Counter<'q> {
     slices: &'q [Slice],
     /// The slice of the last event, which is likely to have the next one, too.
     last: Option<&'q Slice>,
-    groups: GroupsSeen,
-    cells: CellMap,
-    overflow: Overflow,
-    /// Set if events, or properties of some events, are missing.
-    is_cut: bool,
+    counts: &'q mut Counts,
 }
 
 impl Counter<'_> {
@@ -140,7 +156,7 @@ impl Tally for Counter<'_> {
         }
         let user = self.user_of(event);
         let part = self.read.is_exact.then_some(user % PARTS);
-        let (group, overflow) = self.groups.number(&self.matcher, event, part);
+        let (group, overflow) = self.counts.groups.number(&self.matcher, event, part);
         let value = self.matcher.number(self.read.fields.len(), event);
         Verdict { group: Some(group), overflow, value, user }
     }
@@ -148,16 +164,16 @@ impl Tally for Counter<'_> {
     #[inline]
     fn add(&mut self, verdict: &Verdict, row: &Row) -> Result<(), ScanStopped> {
         if row.is_cut {
-            self.is_cut |= verdict.group.is_some() || self.matcher.filters_by_properties();
+            self.counts.is_cut |= verdict.group.is_some() || self.matcher.filters_by_properties();
         }
         let Some(group) = verdict.group else { return Ok(()) };
         let user = if self.read.users_of.is_some() { verdict.user } else { row.user };
         let value = if self.has_own_value { Some(row.value) } else { verdict.value };
         let value = value.filter(|value| self.needs_values && value.is_finite());
         if let Some(hash) = verdict.overflow {
-            self.overflow.add(hash, row.weight, value);
+            self.counts.overflow.add(hash, row.weight, value);
         }
-        let cell = self.cells.cell(group, row.bucket)?;
+        let cell = self.counts.cells.cell(group, row.bucket)?;
         if row.weight == WEIGHT_ONE {
             cell.add(self.wants, row.time_ms, Last::NO_ID, user, row.session, value);
         } else {
@@ -192,90 +208,78 @@ impl Tally for Counter<'_> {
 }
 
 impl EventsRead {
-    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
-        self.pinned.leave_out(is_left_out)
+    pub fn leave_out(&mut self, name: &str) {
+        self.pinned.leave_out(name);
     }
 
-    /// Opens the history files that are needed, and returns those that are not on this machine.
-    pub fn open(
+    /// Adds up what remains, until a file has to be fetched. If there are too many groups, all
+    /// events are then read once more.
+    pub fn read(
         &mut self,
-        identities: Option<IdentityKeys>,
+        remaining: &mut Remaining,
         open: RawOpener<'_>,
-    ) -> Vec<Arc<KeptFile>> {
-        self.identities = identities;
-        let mut missing = Vec::new();
-        // Nothing is fetched if the query reads too much anyway.
-        for kept in self.pinned.left().iter().filter(|_| self.pinned.bytes() <= READ_BYTES_MAX) {
-            match open(kept) {
-                Some(file) => drop(self.open.insert(kept.file.name.clone(), file)),
-                None => missing.push(kept.clone()),
-            }
-        }
-        missing
-    }
-
-    /// Reads and aggregates the events.
-    ///
-    /// # Errors
-    /// See [`QueryFailed`].
-    pub fn count(self, should_stop: &dyn Fn() -> bool) -> Result<PartialAnswer, QueryFailed> {
-        let Self { pinned, query, read, asked, metric_known, open, identities } = self;
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<(), QueryFailed> {
+        let Self { pinned, query, read, asked, identities, counts, is_second_pass, .. } = self;
         let bytes = pinned.bytes();
         if bytes > READ_BYTES_MAX {
             return Err(QueryFailed::TooMuch { bytes, bytes_max: READ_BYTES_MAX });
         }
-        let fields: Vec<&str> = read
-            .fields
-            .iter()
-            .chain([&read.value])
-            .chain(&read.users_of)
-            .map(String::as_str)
-            .collect();
-        let matcher = EventMatcher::reading(&asked, &fields);
+        let fields = read.fields.iter().chain([&read.value]).chain(&read.users_of);
+        let fields: Vec<&str> = fields.map(String::as_str).collect();
+        let (matcher, wants) = (EventMatcher::reading(asked, &fields), query.wants);
         let mut texts = matcher.texts_read();
-        texts.people |= query.wants.users && read.users_of.is_none();
-        texts.sessions |= query.wants.sessions;
-        let pinned = pinned.with_texts(texts).with_properties(matcher.properties_read());
-        let (wants, open) = (query.wants, |kept: &KeptFile| open.get(&kept.file.name).cloned());
-        let dense = query.apart.as_ref().map_or(DENSE_GROUPS, |apart| apart.len() as u32 + 1);
-        let pass = |admitted| {
-            let mut counter = Counter {
-                read: &read,
-                wants,
-                matcher: EventMatcher::reading(&asked, &fields),
-                identities,
-                needs_values: wants.values || wants.last || wants.quantiles,
-                has_own_value: matches!(FieldRef::parse(&read.value), FieldRef::Value),
-                slices: &query.plan.slices,
-                last: None,
-                groups: GroupsSeen::new(&query, &read, admitted),
-                cells: CellMap::new(dense, query.plan.buckets, query.cells_max),
-                overflow: Overflow::default(),
-                is_cut: pinned.kept_since_ms() > Some(asked.from_ms),
-            };
+        texts.people |= wants.users && read.users_of.is_none();
+        texts.sessions |= wants.sessions;
+        pinned.read_only(texts, matcher.properties_read());
+        let begin = |admitted| Counts::new(query, GroupsSeen::new(query, read, admitted));
+        let mut counter = Counter {
+            read,
+            wants,
+            matcher,
+            identities: *identities,
+            needs_values: wants.values || wants.last || wants.quantiles,
+            has_own_value: matches!(FieldRef::parse(&read.value), FieldRef::Value),
+            slices: &query.plan.slices,
+            last: None,
+            counts: counts.get_or_insert_with(|| begin(HashSet::new())),
+        };
+        loop {
             match counter.needs() {
-                Some(needs) => pinned.count(&asked, &needs, &open, should_stop, &mut counter)?,
+                Some(needs) => {
+                    pinned.count(remaining, asked, &needs, open, should_stop, &mut counter)?
+                }
                 None => {
-                    pinned.read(&asked, &open, should_stop, &mut |raw| counter.add_event(raw))?
+                    let mut add = |raw: &RawEvent<'_>| counter.add_event(raw);
+                    pinned.read_remaining(remaining, asked, open, should_stop, &mut add)?
                 }
             }
-            Ok::<_, ScanStopped>(counter)
-        };
-        let mut counter = pass(HashSet::new())?;
-        let largest = counter.overflow.largest();
-        // An exact count with too many groups fails anyway.
-        if !largest.is_empty() && !read.is_exact {
-            drop(counter);
-            counter = pass(largest)?;
+            // An exact count with too many groups fails anyway.
+            if !remaining.is_empty() || *is_second_pass || read.is_exact {
+                return Ok(());
+            }
+            let largest = counter.counts.overflow.largest();
+            if largest.is_empty() {
+                return Ok(());
+            }
+            (*counter.counts, *remaining) = (begin(largest), pinned.remaining());
+            *is_second_pass = true;
         }
-        let Counter { groups, cells, overflow, is_cut, .. } = counter;
-        Ok(PartialAnswer {
+    }
+
+    pub fn finish(self) -> PartialAnswer {
+        let answer = PartialAnswer {
+            metric_known: self.metric_known,
+            is_cut: self.pinned.kept_since_ms() > Some(self.asked.from_ms),
+            ..PartialAnswer::default()
+        };
+        let Some(Counts { groups, cells, overflow, is_cut }) = self.counts else { return answer };
+        PartialAnswer {
             groups: groups.into_keys(),
             cells: cells.into_cells(),
-            metric_known,
             other: OtherEvents { counted: overflow.events, ..OtherEvents::default() },
-            is_cut,
-            ..PartialAnswer::default()
-        })
+            is_cut: is_cut || answer.is_cut,
+            ..answer
+        }
     }
 }

@@ -172,10 +172,16 @@ impl Store {
 
     fn ask(&self, state: &ShardState, query: &ShardQuery) -> PartialAnswer {
         let mut prepared = state.prepare(query);
-        assert!(prepared.open_history(&|kept| self.open(kept)).is_empty());
-        let answer = PartialAnswer::with_cells_only(prepared.run(&|| false).expect("answers"));
+        // Pauses before each file, as if none were on this machine.
+        prepared.read(Openers::NONE, &|| false).expect("reads");
+        while let Some(next) = prepared.remaining().files().front().cloned() {
+            let windows = &|kept: &KeptFile| self.open(kept).filter(|_| kept.file == next.file);
+            assert!(windows(&next).is_some());
+            prepared.read(Openers { windows, ..Openers::NONE }, &|| false).expect("reads");
+        }
+        let answer = PartialAnswer::with_cells_only(prepared.finish().expect("answers"));
         let (mut warm, mut cold) = (false, false);
-        state.prepare(query).open_history(&|_| None).iter().for_each(|kept| {
+        state.prepare(query).remaining().files().iter().for_each(|kept| {
             *(if kept.is_stored() { &mut cold } else { &mut warm }) = true;
         });
         assert_eq!((answer.tiers.warm, answer.tiers.cold), (warm, cold));
@@ -335,7 +341,7 @@ fn unreadable_history_is_an_error_and_not_zero() {
     let (state, _, store) = one_left();
     let query = counts(BASE_MS, BASE_MS + HOUR_MS, Grain::Minute);
     assert_eq!(state.query(&query), Err(QueryFailed::History));
-    let missing = state.prepare(&query).open_history(&|_| None);
+    let missing = state.prepare(&query).remaining().files().clone();
     assert_eq!(
         missing.iter().map(|kept| kept.file.grain).collect::<Vec<_>>(),
         [Grain::Minute],

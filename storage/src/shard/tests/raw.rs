@@ -8,7 +8,7 @@ use tallymesh_protocol::time::HOUR_MS;
 
 use super::*;
 use crate::disk::Disk;
-use crate::journeys::KnownRows;
+use crate::journeys::{Gathering, KnownRows};
 use crate::raw::{FindStopped, RawEvent};
 use model::{Step, every_raw, raw_events};
 use tallymesh_protocol::command::encode_history;
@@ -116,9 +116,10 @@ fn rows_by_user_are_dropped_when_raw_events_are_disabled() {
     };
     let mut rows = |state: &ShardState| -> usize {
         let pinned = state.pin_raw(&known.pins(&asked));
-        assert!(known.missing(&pinned, &asked).is_empty());
-        let found = known.find(&pinned, &asked, &keys, &Default::default(), &|| false);
-        let Ok(Some(found)) = found else { panic!("all is here") };
+        let Ok((mut remaining, _)) = known.lacking(&pinned, &asked) else { panic!("is too much") };
+        assert!(remaining.files().is_empty());
+        known.read((&pinned, &mut remaining), &asked, &keys, &|_| None, &|| false).expect("reads");
+        let found = known.find(&pinned, &asked).expect("has few kinds");
         found.kept.iter().map(|source| source.run.rows()).sum()
     };
     assert_eq!(rows(&state), 5);
@@ -257,6 +258,26 @@ fn expired_and_evicted_events_are_counted_once_wherever_they_were() {
 }
 
 #[test]
+fn a_journey_that_would_read_too_much_is_refused_before_a_file_is_fetched() {
+    let mut state = configured(None);
+    let asked = ShardRowsQuery {
+        tenant: "default".to_owned(),
+        others: Others::All,
+        to_ms: i64::MAX,
+        ..ShardRowsQuery::default()
+    };
+    for (name, is_too_much) in [("a", false), ("b", true)] {
+        let large = HistoryFile { bytes: 600 << 20, ..parquet(name, 1) };
+        state.windows.add_files(&[large], &bytes::Bytes::new());
+        let mut known = KnownRows::new("default", &[]);
+        let pinned = state.pin_raw(&known.pins(&asked));
+        assert_eq!(known.lacking(&pinned, &asked).is_err(), is_too_much);
+        let gathering = Gathering::new(pinned, asked.clone().into(), IdentityKeys::new([7; 16]));
+        assert_eq!(gathering.is_err(), is_too_much);
+    }
+}
+
+#[test]
 fn a_query_that_would_read_too_much_is_refused_before_it_opens_a_file() {
     let mut state = configured(None);
     // Only the sizes matter, so the files are added without their content.
@@ -285,15 +306,19 @@ fn a_query_that_would_read_too_much_is_refused_before_it_opens_a_file() {
         })
     };
     state.windows.add_files(&[large("a")], &bytes::Bytes::new());
-    assert_eq!(ask(&state, BASE_MS).open_events(None, &|_| None).len(), 1, "one is fetched");
-    state.windows.add_files(&[large("b")], &bytes::Bytes::new());
     let mut query = ask(&state, BASE_MS);
-    assert!(query.open_events(None, &|_| panic!("a file is opened")).is_empty());
+    query.read(Openers::NONE, &|| false).expect("pauses");
+    assert_eq!(query.remaining().files().len(), 1, "one is fetched");
+    state.windows.add_files(&[large("b")], &bytes::Bytes::new());
+    let open = Openers { events: &|_| panic!("a file is opened"), ..Openers::NONE };
     assert_eq!(
-        query.run(&|| false).err(),
+        ask(&state, BASE_MS).run(open, &|| false).err(),
         Some(QueryFailed::TooMuch { bytes: 1_200 << 20, bytes_max: 1 << 30 })
     );
-    assert!(ask(&state, BASE_MS + HOUR_MS).run(&|| false).is_ok(), "files of other times are free");
+    assert!(
+        ask(&state, BASE_MS + HOUR_MS).run(open, &|| false).is_ok(),
+        "files of other times are free"
+    );
 }
 
 #[test]

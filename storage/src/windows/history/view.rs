@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::{Accumulator, Wants};
-use tallymesh_protocol::query::answer::Tiers;
 use tallymesh_protocol::query::request::Slice;
+use tallymesh_protocol::time::Grain;
 
 use super::{FileKeys, KeptFile};
 use crate::windows::WindowStore;
@@ -94,22 +94,24 @@ struct Part {
     open: Option<Arc<dyn OpenHistory>>,
 }
 
-/// The history files that some slices of a plan need.
+/// The history files that some slices of a plan need, for readers that have all of them open at
+/// once.
 #[derive(Default)]
 pub struct HistoryView {
     slices: Vec<Slice>,
     parts: Vec<Part>,
 }
 
-/// An opened file of a `HistoryView`.
+/// An open file, and the slices of a plan that are read from it.
 pub struct OpenPart<'a> {
-    view: &'a HistoryView,
+    slices: &'a [Slice],
     kept: &'a KeptFile,
     open: &'a dyn OpenHistory,
 }
 
 impl WindowStore {
-    pub fn view_history(&self, tenant: Option<&str>, slices: &[Slice]) -> HistoryView {
+    /// The history files that have windows of these slices.
+    pub(crate) fn files_read(&self, tenant: Option<&str>, slices: &[Slice]) -> Vec<Arc<KeptFile>> {
         let is_read = |kept: &&Arc<KeptFile>| {
             let file = &kept.file;
             let first = slices.partition_point(|slice| slice.to_ms <= file.from_ms);
@@ -117,13 +119,12 @@ impl WindowStore {
             tenant.is_none_or(|tenant| tenant == file.tenant)
                 && within.any(|slice| slice.grain == file.grain)
         };
-        let parts: Vec<Part> = self
-            .history
-            .files
-            .iter()
-            .filter(is_read)
-            .map(|kept| Part { kept: kept.clone(), open: None })
-            .collect();
+        self.history.files.iter().filter(is_read).cloned().collect()
+    }
+
+    pub fn view_history(&self, tenant: Option<&str>, slices: &[Slice]) -> HistoryView {
+        let files = self.files_read(tenant, slices).into_iter();
+        let parts: Vec<Part> = files.map(|kept| Part { kept, open: None }).collect();
         HistoryView { slices: if parts.is_empty() { Vec::new() } else { slices.to_vec() }, parts }
     }
 }
@@ -133,11 +134,15 @@ impl HistoryView {
         self.parts.is_empty()
     }
 
-    /// The tiers that the files are in.
-    pub fn tiers(&self) -> Tiers {
-        let has =
-            |is_stored: bool| self.parts.iter().any(|part| part.kept.is_stored() == is_stored);
-        Tiers { hot: false, warm: has(false), cold: has(true) }
+    /// Whether files are read for more than one day.
+    pub fn spans_days(&self) -> bool {
+        let day_of = |slice: &Slice| Grain::Day.floor(slice.from_ms);
+        self.slices.first().map(day_of) != self.slices.last().map(day_of)
+    }
+
+    /// The size of the files, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.kept.file.bytes).sum()
     }
 
     /// Opens the files that are not open yet, and returns those that are not on this machine.
@@ -153,21 +158,25 @@ impl HistoryView {
         missing
     }
 
-    /// Removes some files from the view, and returns them.
-    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Vec<Arc<KeptFile>> {
-        self.parts.extract_if(.., |part| is_left_out(&part.kept)).map(|part| part.kept).collect()
+    /// Removes some files from the view.
+    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) {
+        self.parts.retain(|part| !is_left_out(&part.kept));
     }
 
     /// The files, one after the other.
     pub fn parts(&self) -> impl Iterator<Item = Result<OpenPart<'_>, ScanStopped>> {
         self.parts.iter().map(|part| match &part.open {
-            Some(open) => Ok(OpenPart { view: self, kept: &part.kept, open: &**open }),
+            Some(open) => Ok(OpenPart::new(&self.slices, &part.kept, &**open)),
             None => Err(ScanStopped::History),
         })
     }
 }
 
-impl OpenPart<'_> {
+impl<'a> OpenPart<'a> {
+    pub fn new(slices: &'a [Slice], kept: &'a KeptFile, open: &'a dyn OpenHistory) -> Self {
+        Self { slices, kept, open }
+    }
+
     pub fn keys(&self) -> &FileKeys {
         self.open.keys()
     }
@@ -184,7 +193,7 @@ impl OpenPart<'_> {
         should_stop: &dyn Fn() -> bool,
         each: &mut dyn FnMut(u32, FileWindow<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
-        let (file, slices) = (&self.kept.file, &self.view.slices);
+        let (file, slices) = (&self.kept.file, self.slices);
         let first = slices.partition_point(|slice| slice.to_ms <= file.from_ms);
         let last = slices.partition_point(|slice| slice.from_ms < file.to_ms);
         let slices = slices.get(first..last).unwrap_or_default();

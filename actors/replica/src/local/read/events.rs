@@ -1,15 +1,15 @@
 //! Finds raw events in the replicas on this node.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::events::{FoundEvents, ShardEventsQuery};
-use tallymesh_storage::raw::{FindStopped, OpenRaw, SearchProgress};
+use tallymesh_storage::raw::{FindStopped, SearchProgress};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
+use crate::local::history::SearchFiles;
 use crate::local::problems::{timed_out, unavailable};
 use crate::local::{ClusterContext, LocalShards};
 
@@ -33,14 +33,11 @@ impl LocalShards {
                 self.look_here(cluster, shard, until, move |state| state.pin_raw(&asked)).await?,
             )
         };
-        // The files that the search asked for last, by name.
-        let mut fetched: HashMap<String, Arc<dyn OpenRaw>> = HashMap::new();
+        let mut fetched = SearchFiles::default();
         let mut progress = SearchProgress::default();
         loop {
             let (local, pinned, asked) = (self.clone(), pinned.clone(), asked.clone());
-            let open = move |kept: &KeptFile| {
-                fetched.get(&kept.file.name).cloned().or_else(|| local.open_raw(kept))
-            };
+            let open = move |kept: &KeptFile| fetched.get(kept).or_else(|| local.open_raw(kept));
             let search = self.run_with_permit(until, move |should_stop| {
                 (pinned.find(&asked, shard.0, &mut progress, &open, should_stop), progress)
             });

@@ -3,9 +3,9 @@
 //! that shards store.
 
 pub mod row_cache;
+mod scans;
 mod stored;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -17,17 +17,17 @@ use tallymesh_protocol::query::journeys::{
     FoundRows, ROW_BYTES, ShardRowsQuery, TheirRuns, encode_rows,
 };
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_storage::journeys::{GatherStopped, READ_BYTES_MAX, gather};
-use tallymesh_storage::raw::OpenRaw;
-use tallymesh_storage::windows::{KeptFile, ScanStopped};
+use tallymesh_storage::journeys::{GatherStopped, Gathering, READ_BYTES_MAX};
+use tallymesh_storage::windows::ScanStopped;
 use tokio::time::Instant;
 
+use crate::local::history::rounds::{QueryRoom, Scan};
 use crate::local::problems::{timed_out, unavailable};
 use crate::local::{ClusterContext, LocalShards};
 use row_cache::RowCache;
+use scans::{CacheScan, GatherScan};
 
 type Found = Result<FoundRows, Problem>;
-type LocalFiles = (HashMap<String, Arc<dyn OpenRaw>>, Vec<Arc<KeptFile>>);
 
 /// Maximum number of rows for one answer, over all shards, if the rows cannot come from the cache.
 /// That many rows take 192 MB.
@@ -38,12 +38,13 @@ const SENT_ROWS_MAX: i64 = 900_000;
 
 const _: () = assert!((SENT_ROWS_MAX as usize) * ROW_BYTES + (8 << 20) < MESSAGE_BYTES_MAX);
 
-/// The number of rows that one query may still use. Shared by all tasks that gather rows for the
-/// query.
+/// The number of rows that one query may still use, and its room for fetched files. Shared by all
+/// tasks that gather rows for the query.
 #[derive(Clone)]
 pub struct RowsBudget {
     left: Arc<AtomicI64>,
     rows_max: i64,
+    room: Arc<QueryRoom>,
 }
 
 impl RowsBudget {
@@ -53,12 +54,16 @@ impl RowsBudget {
     }
 
     fn new(rows_max: i64) -> Self {
-        Self { left: Arc::new(AtomicI64::new(rows_max)), rows_max }
+        Self { left: Arc::new(AtomicI64::new(rows_max)), rows_max, room: Arc::default() }
     }
 
     /// Takes `rows` from the budget. Returns whether there were enough left.
     pub fn take(&self, rows: usize) -> bool {
         self.left.fetch_sub(rows as i64, Ordering::Relaxed) >= rows as i64
+    }
+
+    fn give_back(&self, rows: usize) {
+        self.left.fetch_add(rows as i64, Ordering::Relaxed);
     }
 
     pub fn exceeded(&self) -> Problem {
@@ -115,17 +120,17 @@ impl LocalShards {
         self.options().blocking.run(encode).await.unwrap_or_else(failed)
     }
 
-    /// Like [`Self::rows`], but uses cached rows plus the events that arrived since. Returns `None`
-    /// if the query needs the individual events. Unless `may_fetch` is set, events in files that
-    /// are not on this node are left out.
-    async fn rows_from_cache(
+    /// Reads the events that the cache lacks for a query, until a file has to be fetched. Returns
+    /// `None` if the query needs the individual events. Unless `may_fetch` is set, files that are
+    /// not on this node are left out.
+    async fn fill_cache(
         &self,
         cluster: &dyn ClusterContext,
         shard: ShardId,
         asked: &Arc<ShardRowsQuery>,
         may_fetch: bool,
         until: Instant,
-    ) -> Result<Option<FoundRows>, Problem> {
+    ) -> Result<Option<CacheScan>, Problem> {
         let Some(properties) = asked.properties() else { return Ok(None) };
         let cached = self.inner.rows.get(shard, &asked.tenant, &properties);
         let known = tokio::time::timeout_at(until, cached.rows.clone().lock_owned()).await;
@@ -136,20 +141,32 @@ impl LocalShards {
         }
         let events = known.pins(asked);
         let pinned = self.look(cluster, shard, until, move |state| state.pin_raw(&events)).await?;
-        let (mut files, elsewhere) = self.open_local_files(known.missing(&pinned, asked)).await?;
-        if !elsewhere.is_empty() && may_fetch {
-            files.extend(self.fetch_raw(cluster, &elsewhere, until).await?);
-        }
-        let (own, local) = (asked.clone(), self.clone());
-        let identities = self.identities(cluster, &asked.tenant)?;
-        let find = self.run_with_permit(until, move |should_stop| {
-            let found = known.find(&pinned, &own, &identities, &files, should_stop);
-            // The size of the cache entry is updated here, because the rows stay cached even if the
-            // caller has stopped waiting.
-            local.inner.rows.update_weight(shard, &own.tenant, &properties, &cached, known.bytes());
-            found
-        });
-        find.await?.map_err(|stopped| self.problem_of(stopped, shard, None))
+        let (remaining, read_bytes) = known
+            .lacking(&pinned, asked)
+            .map_err(|stopped| self.problem_of(stopped, shard, None))?;
+        let scan = CacheScan {
+            local: self.clone(),
+            shard,
+            asked: asked.clone(),
+            keys: self.identities(cluster, &asked.tenant)?,
+            properties,
+            cached,
+            known,
+            pinned,
+            remaining,
+            read_bytes,
+            may_fetch,
+        };
+        self.begin(scan, until).await.map(Some)
+    }
+
+    /// Has a scan read what it can without the network.
+    async fn begin<S: Scan>(&self, mut scan: S, until: Instant) -> Result<S, Problem> {
+        let local = self.clone();
+        let read = move |should_stop: &dyn Fn() -> bool| {
+            local.read_here(&mut scan, should_stop).map(|()| scan)
+        };
+        self.run_with_permit(until, read).await?
     }
 
     fn problem_of(
@@ -196,21 +213,22 @@ impl LocalShards {
         budget: &RowsBudget,
         until: Instant,
     ) -> Found {
-        if let Some(found) = self.rows_from_cache(cluster, shard, &asked, true, until).await? {
-            self.inner.rows.note(&asked, self.options().clock.wall_ms());
-            return Ok(found);
+        if let Some(scan) = self.fill_cache(cluster, shard, &asked, true, until).await? {
+            let scan = self.read_in_rounds(cluster, scan, &budget.room, until).await?;
+            if let Some(found) = self.run_with_permit(until, move |_| scan.finish()).await? {
+                self.inner.rows.note(&asked, self.options().clock.wall_ms());
+                return Ok(found);
+            }
         }
         let events = asked.events(true);
         let pinned = self.look(cluster, shard, until, move |state| state.pin_raw(&events)).await?;
-        if pinned.bytes() > READ_BYTES_MAX {
-            return Err(too_much(self.count(), pinned.bytes()));
-        }
-        let files = self.open_raw_files(cluster, pinned.left().to_vec(), until).await?;
-        let (identities, own_budget) = (self.identities(cluster, &asked.tenant)?, budget.clone());
-        let find = self.run_with_permit(until, move |should_stop| {
-            gather(pinned, &asked, &identities, &files, should_stop, &|rows| own_budget.take(rows))
-        });
-        find.await?.map_err(|stopped| self.problem_of(stopped, shard, Some(budget)))
+        let stopped = |stopped| self.problem_of(stopped, shard, Some(budget));
+        let keys = self.identities(cluster, &asked.tenant)?;
+        let gathering = Gathering::new(pinned, asked, keys).map_err(stopped)?;
+        let scan = GatherScan::new(self.clone(), shard, gathering, budget.clone());
+        let scan = self.begin(scan, until).await?;
+        let scan = self.read_in_rounds(cluster, scan, &budget.room, until).await?;
+        self.run_with_permit(until, move |_| scan.finish()).await?.map_err(stopped)
     }
 
     /// Precomputes the rows of a shard for likely queries, so that those need not wait. Does
@@ -234,48 +252,11 @@ impl LocalShards {
                 continue;
             }
             let asked = Arc::new(question.asked);
-            // Use only files on this node: otherwise rows that do not stay in memory would be
-            // fetched from the store again and again.
-            self.rows_from_cache(cluster, shard, &asked, false, until).await?;
+            // Nothing is fetched: otherwise rows that do not stay in memory would be downloaded
+            // again and again.
+            self.fill_cache(cluster, shard, &asked, false, until).await?;
         }
         Ok(())
-    }
-
-    /// Opens files of raw events, downloading them if necessary. Returns them by name.
-    async fn open_raw_files(
-        &self,
-        cluster: &dyn ClusterContext,
-        kept: Vec<Arc<KeptFile>>,
-        until: Instant,
-    ) -> Result<HashMap<String, Arc<dyn OpenRaw>>, Problem> {
-        let (mut open, elsewhere) = self.open_local_files(kept).await?;
-        if !elsewhere.is_empty() {
-            open.extend(self.fetch_raw(cluster, &elsewhere, until).await?);
-        }
-        Ok(open)
-    }
-
-    /// Opens the files of raw events that are on this node. Returns them by name, along with the
-    /// files that are not on this node.
-    async fn open_local_files(&self, kept: Vec<Arc<KeptFile>>) -> Result<LocalFiles, Problem> {
-        if kept.is_empty() {
-            return Ok(LocalFiles::default());
-        }
-        let local = self.clone();
-        let open = move || {
-            let (mut open, mut elsewhere) = LocalFiles::default();
-            for kept in kept {
-                match local.open_raw(&kept) {
-                    Some(file) => drop(open.insert(kept.file.name.clone(), file)),
-                    None => elsewhere.push(kept),
-                }
-            }
-            (open, elsewhere)
-        };
-        let opened = self.options().blocking.run(open).await;
-        opened.map_err(|error| {
-            Problem::new(ErrorCode::Internal, format!("opening files failed: {error}"))
-        })
     }
 }
 

@@ -131,33 +131,80 @@ fn new_year() -> Arc<ShardQuery> {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_query_holds_few_files_at_a_time_and_a_lost_one_fails_only_its_shard() {
-    const FILES: usize = 34;
-    let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
+/// Starts a node that reads from `store`, and gives each shard this many files of 1 MiB.
+async fn with_files(
+    dir: &Path,
+    store: &Arc<CountingStore>,
+    files: &[usize],
+) -> (Node, Vec<ShardId>) {
     let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
-    let node = Box::pin(Node::start_with(dir.path(), 4, None, prepare)).await;
-    until("it leads all", async || led(&node.router).len() == 4).await;
-    let (shards, local) = (led(&node.router), node.router.local());
-    node.apply(shards[0], Move::Merge { names: Vec::new(), file: file("lost") }).await;
-    // The files of two shards are more than a round.
-    let content = vec![0; 1 << 20];
+    let node = Box::pin(Node::start_with(dir, files.len() as u16, None, prepare)).await;
+    until("it leads all", async || led(&node.router).len() == files.len()).await;
+    let (shards, content) = (led(&node.router), vec![0; 1 << 20]);
     let like = HistoryFile { bytes: content.len() as u64, sha256: digest(&content), ..file("") };
-    for &shard in &shards[1..3] {
-        for nth in 0..FILES {
+    for (&shard, &files) in shards.iter().zip(files) {
+        for nth in 0..files {
             let file = HistoryFile { name: format!("{shard}-{nth}"), ..like.clone() };
             let what = Move::Merge { names: Vec::new(), file };
             let entry = HistoryEntry { number: node.look(shard, ShardState::moves).await, what };
-            assert!(local.move_history(shard, &entry, &[&content]).await.expect("decided"));
+            let moved = node.router.local().move_history(shard, &entry, &[&content]).await;
+            assert!(moved.expect("decided"));
         }
     }
+    (node, shards)
+}
 
-    let asked = local.query(&node.router, &shards, new_year(), PATIENCE, false, Arc::default());
-    let answered: Vec<bool> =
-        asked.await.answers.iter().map(|(_, answer)| answer.is_ok()).collect();
-    assert_eq!(answered, [false, true, true, true]);
-    let counts = [&*store.scans, &store.most_open, &store.most_fetching];
-    assert_eq!(counts.map(|count| count.load(Ordering::Relaxed)), [2 * FILES, FILES, 32]);
+/// Asks for the day of the files. Returns for each shard whether it has answered.
+async fn answered(node: &Node, shards: &[ShardId], timeout: Duration) -> Vec<bool> {
+    let local = node.router.local();
+    let asked = local.query(&node.router, shards, new_year(), timeout, false, Arc::default());
+    asked.await.answers.iter().map(|(_, answer)| answer.is_ok()).collect()
+}
+
+impl CountingStore {
+    /// The number of scans, and the most files that were open and being fetched, since the last call.
+    fn take_counts(&self) -> [usize; 3] {
+        [&*self.scans, &self.most_open, &self.most_fetching]
+            .map(|count| count.swap(0, Ordering::Relaxed))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_holds_few_files_at_a_time_and_a_lost_one_fails_only_its_shard() {
+    let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
+    let (node, shards) = with_files(dir.path(), &store, &[0, 34, 16, 16, 16, 16, 0, 0]).await;
+    node.apply(shards[0], Move::Merge { names: Vec::new(), file: file("lost") }).await;
+
+    assert_eq!(answered(&node, &shards[..2], PATIENCE).await, [false, true]);
+    assert_eq!(store.take_counts(), [34, 16, 16], "one shard goes by rounds");
+
+    assert_eq!(answered(&node, &shards[1..], PATIENCE).await, [true; 7]);
+    let [scans, most_open, most_fetching] = store.take_counts();
+    assert_eq!((scans, most_fetching), (34 + 4 * 16, 32));
+    assert!(most_open <= 64, "{most_open} files of a query were open");
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_share_the_room_of_their_node_and_give_it_back_when_they_are_dropped() {
+    let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
+    let (node, shards) = with_files(dir.path(), &store, &[16, 0]).await;
+    store.denial.get_or_init(String::new);
+    store.hangs.store(true, Ordering::Relaxed);
+    let requests = || store.refusals.load(Ordering::Relaxed);
+    let (with_files, without) = shards.split_at(1);
+    tokio::select! {
+        _ = join_all((0..20).map(|_| answered(&node, with_files, PATIENCE))) => panic!("they hang"),
+        () = async {
+            until("the room is full", async || requests() >= 256).await;
+            assert_eq!(answered(&node, with_files, Duration::from_millis(200)).await, [false]);
+            assert_eq!(answered(&node, without, PATIENCE).await, [true]);
+            assert_eq!(requests(), 256);
+        } => {}
+    }
+    store.hangs.store(false, Ordering::Relaxed);
+    assert_eq!(answered(&node, with_files, PATIENCE).await, [false]);
+    assert!(requests() > 256);
     node.router.shutdown().await;
 }
 
@@ -199,7 +246,8 @@ async fn a_journey_fails_if_any_of_its_files_is_unreadable() {
     let path = dir.path().join(router.cluster_id()).join(&middle.expect("a file").file.name);
     std::fs::remove_file(path).expect("removes");
 
-    let asked = ShardRowsQuery {
+    node.send_saved(3).await;
+    let by_plan = ShardRowsQuery {
         tenant: "default".to_owned(),
         // Stored rows have no properties, so this needs the events.
         groups: vec!["properties.plan".to_owned()],
@@ -207,9 +255,13 @@ async fn a_journey_fails_if_any_of_its_files_is_unreadable() {
         to_ms: NEW_YEAR_MS + DAY_MS,
         ..ShardRowsQuery::default()
     };
-    let (budget, until) = (RowsBudget::of_answer(), Instant::now() + PATIENCE);
-    let found = router.local().rows(router, shard, asked.into(), &budget, until).await;
-    let problem = found.expect_err("is incomplete");
-    assert!(problem.detail.contains("cannot be read now"), "{problem:?}");
+    // Rows of sessions are not cached.
+    for asked in [by_plan.clone(), ShardRowsQuery { is_by_session: true, ..by_plan }] {
+        let (budget, until) = (RowsBudget::of_answer(), Instant::now() + PATIENCE);
+        let found = router.local().rows(router, shard, asked.into(), &budget, until).await;
+        let problem = found.expect_err("is incomplete");
+        assert!(problem.detail.contains("cannot be read now"), "{problem:?}");
+        assert!(budget.take(8_000_000), "the next attempt has the whole budget");
+    }
     router.shutdown().await;
 }

@@ -149,9 +149,18 @@ impl Shard {
             let open = self.open.open(&kept.file, kept.content()?).ok();
             open.map(|open| open as Arc<dyn OpenRaw>)
         };
-        let mut prepared = self.state.prepare(&query);
-        assert!(prepared.open_events(Some(identities()), &opener).is_empty());
-        prepared.run(&|| false).expect("an answer")
+        let prepare = || self.state.prepare(&query).with_identities(Some(identities()));
+        let at_once = prepare().run(Openers { events: &opener, ..Openers::NONE }, &|| false);
+        // Pauses before each file, as if none were on this machine.
+        let mut paused = prepare();
+        paused.read(Openers::NONE, &|| false).expect("reads");
+        while !paused.remaining().files().is_empty() {
+            let is_first = std::cell::Cell::new(true);
+            let events = &|kept: &KeptFile| is_first.take().then(|| opener(kept).expect("opens"));
+            paused.read(Openers { events, ..Openers::NONE }, &|| false).expect("reads");
+        }
+        assert_eq!(paused.finish(), at_once);
+        at_once.expect("an answer")
     }
 
     /// Asks in both ways.

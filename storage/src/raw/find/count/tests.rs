@@ -71,7 +71,8 @@ fn count(store: &RawStore, property: &str) -> Result<u32, ScanStopped> {
         sessions: None,
     };
     let (asked, mut added) = (ShardEventsQuery::all("default"), Added(0));
-    store.pin(&asked, &[], None).count(&asked, &needs, &|_| None, &|| false, &mut added)?;
+    let pinned = store.pin(&asked, &[], None);
+    pinned.count(&mut pinned.remaining(), &asked, &needs, &|_| None, &|| false, &mut added)?;
     Ok(added.0)
 }
 

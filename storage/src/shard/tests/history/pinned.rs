@@ -142,6 +142,16 @@ fn too_many_windows_are_refused_unless_nothing_less_can_be_read() {
 }
 
 #[test]
+fn too_many_files_are_refused_unless_they_are_of_one_day() {
+    let (state, ..) = in_files(grid());
+    let yesterday_ms = Grain::Day.floor(BASE_MS) - 1;
+    let of = |ago| WindowsOf { metric: 0, time_ms: yesterday_ms - ago * HOUR_MS, keys: None };
+    let two_days = state.pin_windows(Grain::Minute, &[0, 24].map(of));
+    assert_eq!([0, 1 << 20].map(|bytes_max| two_days.exceeds_files(bytes_max)), [true, false]);
+    assert!(!state.pin_windows(Grain::Minute, &[0, 1].map(of)).exceeds_files(0));
+}
+
+#[test]
 fn the_memory_limit_counts_users_and_not_events() {
     for has_users in [false, true] {
         let of = |id| Event {

@@ -85,13 +85,13 @@ impl LocalShards {
             if known.contains_key(&kept.file.name) {
                 continue;
             }
-            for (name, file) in self.open_raw_files(cluster, vec![kept.clone()], until).await? {
+            for (name, file) in self.fetch_raw(cluster, std::slice::from_ref(kept), until).await? {
                 let numbers = self.run_with_permit(until, move |_| numbers_in(&*file));
                 known.insert(name, numbers.await?.map_err(unread)?);
             }
         }
         let needed = backfill.narrow(known);
-        let mut files = self.open_raw_files(cluster, needed.clone(), until).await?;
+        let mut files = self.fetch_raw(cluster, &needed, until).await?;
         let open = needed.iter().map(|kept| {
             let file = files.remove(&kept.file.name);
             Some((kept.file.tenant.clone(), file?))
