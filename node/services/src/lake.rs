@@ -10,6 +10,7 @@ mod damage;
 mod disk_budget;
 mod low_priority;
 mod maintenance;
+mod open_files;
 pub mod repair;
 mod retries;
 pub(crate) mod store;
@@ -71,6 +72,8 @@ const RECHECK_MS: i64 = 600_000;
 pub struct History {
     open: Arc<OpenFiles>,
     open_events: Arc<OpenEvents>,
+    /// Names of the files that were opened beside the shards, and may still be open.
+    opened_here: Arc<Mutex<BTreeSet<String>>>,
     store: Option<Store>,
     access: Access,
     peers: StorePeers,
@@ -119,6 +122,7 @@ impl History {
         let history = Arc::new(Self {
             open: Arc::default(),
             open_events: Arc::default(),
+            opened_here: Arc::default(),
             shard_bytes_max: config.lake.hot.0 / shards,
             shard_raw_bytes_max: config.lake.raw.0 / shards,
             classes,
@@ -137,6 +141,7 @@ impl History {
             suspects: repair::Suspects::default(),
             repairing: AsyncMutex::default(),
         });
+        history.close_files_that_leave_the_cache();
         router.local().read_history_with(history.clone());
         Ok(history)
     }
@@ -148,6 +153,7 @@ impl History {
             () = self.run_tiering(&router, context) => {}
             () = self.keep_reviewing_suspects(&router) => {}
             () = self.watch_store(&router) => {}
+            () = self.keep_closing_files(&router) => {}
             () = self.keep_trimming_cache(&router), if self.store.is_some() => {}
             () = self.keep_sweeping_cache(&router), if self.store.is_some() => {}
         }
@@ -304,11 +310,7 @@ impl History {
         others: &dyn OtherCopies,
         kept: &KeptFile,
     ) -> Result<Arc<ParquetEvents>, Unread> {
-        if let Some(open) = self.open_events.get(&kept.file.name) {
-            return Ok(open);
-        }
-        let open = self.open_events.clone();
-        self.open_whole(others, kept, move |file, bytes| open.open(file, bytes)).await
+        self.open_anywhere(&self.open_events, others, kept).await
     }
 
     /// Opens a file of windows, from this node or from the store.
@@ -317,11 +319,7 @@ impl History {
         others: &dyn OtherCopies,
         kept: &KeptFile,
     ) -> Result<Arc<ParquetHistory>, Unread> {
-        if let Some(open) = self.open.get(&kept.file.name) {
-            return Ok(open);
-        }
-        let open = self.open.clone();
-        self.open_whole(others, kept, move |file, bytes| open.open(file, bytes)).await
+        self.open_anywhere(&self.open, others, kept).await
     }
 }
 
@@ -394,26 +392,19 @@ impl HistoryReader for History {
     }
 
     fn shrink_cache(&self, bytes: u64) {
-        let Some(store) = &self.store else { return };
-        for name in store.shrink_cache(bytes) {
-            // An open file holds on to its disk space, or to memory if it could not be cached.
-            self.open.forget(&name);
-            self.open_events.forget(&name);
+        if let Some(store) = &self.store {
+            store.shrink_cache(bytes);
+        }
+    }
+
+    fn note_use(&self, kept: &KeptFile) {
+        if let Some(bucket) = self.bucket_of(kept) {
+            bucket.note_use(&kept.file.name);
         }
     }
 
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>> {
-        if let Some(open) = self.open.get(&kept.file.name) {
-            return Some(open);
-        }
-        let bytes = self.content_here(kept)?;
-        match self.open.open(&kept.file, bytes) {
-            Ok(open) => Some(open),
-            Err(error) => {
-                tracing::error!(%error, "cannot open a local history file");
-                None
-            }
-        }
+        Some(self.open_here(&self.open, kept)?)
     }
 
     fn fetch<'a>(
@@ -426,17 +417,7 @@ impl HistoryReader for History {
     }
 
     fn open_raw(&self, kept: &KeptFile) -> Option<Arc<dyn OpenRaw>> {
-        if let Some(open) = self.open_events.get(&kept.file.name) {
-            return Some(open);
-        }
-        let bytes = self.content_here(kept)?;
-        match self.open_events.open(&kept.file, bytes) {
-            Ok(open) => Some(open),
-            Err(error) => {
-                tracing::error!(%error, "cannot open a local file of raw events");
-                None
-            }
-        }
+        Some(self.open_here(&self.open_events, kept)?)
     }
 
     fn fetch_raw<'a>(

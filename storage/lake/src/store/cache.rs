@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,6 +24,9 @@ pub struct CacheStats {
     pub bytes: u64,
 }
 
+/// See [`Lake::close_with`].
+type Close = Box<dyn Fn(&str) + Send + Sync>;
+
 pub(super) struct DiskCache {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -34,8 +37,7 @@ pub(super) struct DiskCache {
     spared: Mutex<BTreeSet<String>>,
     /// The space that the cache leaves free on its disk.
     free_bytes_min: AtomicU64,
-    /// Files that were deleted or not kept for lack of space since the last [`Lake::shrink_cache`].
-    displaced: Mutex<BTreeSet<String>>,
+    close: OnceLock<Close>,
 }
 
 impl Lake {
@@ -47,9 +49,34 @@ impl Lake {
     }
 
     /// Deletes cached files until `bytes` can be written without using the space that is to be left
-    /// free. Returns the files that have found no room since the last call.
-    pub fn shrink_cache(&self, bytes: u64) -> Vec<String> {
-        self.cache.as_ref().map(|cache| cache.shrink(bytes)).unwrap_or_default()
+    /// free.
+    pub fn shrink_cache(&self, bytes: u64) {
+        if let Some(cache) = &self.cache {
+            cache.shrink(bytes);
+        }
+    }
+
+    /// Has `close` called with the name of each file that leaves the cache, whose disk space is
+    /// only freed once nobody has it open. `close` must not use the cache. Only the first call has
+    /// an effect.
+    pub fn close_with(&self, close: impl Fn(&str) + Send + Sync + 'static) {
+        if let Some(cache) = &self.cache {
+            let _ = cache.close.set(Box::new(close));
+        }
+    }
+
+    /// Whether a file is in the cache. Waits while another one is written to it.
+    pub fn is_cached(&self, name: &str) -> bool {
+        let has = |cache: &DiskCache| cache.files.lock().get(&cached_name(name)).is_some();
+        self.cache.as_deref().is_some_and(has)
+    }
+
+    /// Records the use of a file that is open already, or the files that dashboards read all the
+    /// time would be the first to leave the cache. Does nothing if it would have to wait.
+    pub fn note_use(&self, name: &str) {
+        if let Some(mut files) = self.cache.as_ref().and_then(|cache| cache.files.try_lock()) {
+            files.get(&cached_name(name));
+        }
     }
 
     /// Keeps the cached copy of a file that the store has lost, even if space is short, until the
@@ -80,7 +107,7 @@ impl DiskCache {
             undeleted: Mutex::default(),
             spared: Mutex::default(),
             free_bytes_min: AtomicU64::new(0),
-            displaced: Mutex::default(),
+            close: OnceLock::new(),
         };
         for name in cache.disk.list(&cache.dir)? {
             if name.ends_with(PARTIAL) {
@@ -130,7 +157,6 @@ impl DiskCache {
             return;
         }
         if !self.make_room(&mut files, bytes.len() as u64) {
-            self.displaced.lock().insert(name);
             return;
         }
         // If the cache is at its own limit, these go last.
@@ -149,9 +175,8 @@ impl DiskCache {
         }
     }
 
-    fn shrink(&self, bytes: u64) -> Vec<String> {
+    fn shrink(&self, bytes: u64) {
         self.make_room(&mut self.files.lock(), bytes);
-        std::mem::take(&mut *self.displaced.lock()).iter().map(|name| stored_name(name)).collect()
     }
 
     /// Returns whether the disk now has room for `bytes` more.
@@ -163,8 +188,7 @@ impl DiskCache {
         }
         let dropped = files.shrink_by(lacking, |name| self.spared.lock().contains(name));
         dropped.iter().for_each(|old| self.remove(old));
-        self.displaced.lock().extend(dropped);
-        // A file that is still mapped frees nothing yet.
+        // A file that is being read frees nothing yet.
         self.free_bytes(files) >= needed
     }
 
@@ -173,8 +197,7 @@ impl DiskCache {
     fn free_bytes(&self, files: &mut SizedLru<()>) -> u64 {
         let mut space = self.disk.space(&self.dir);
         if space.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            files.shrink_by(u64::MAX, |_| false);
-            self.spared.lock().clear();
+            files.shrink_by(u64::MAX, |_| false).iter().for_each(|lost| self.remove(lost));
             space = self.disk.create_dir_all(&self.dir).and_then(|()| self.disk.space(&self.dir));
         }
         space.map_or(u64::MAX, |space| space.free_bytes)
@@ -210,6 +233,9 @@ impl DiskCache {
     /// Unlinks a file, which its current readers can go on reading.
     fn remove(&self, cached_name: &str) {
         self.spared.lock().remove(cached_name);
+        if let Some(close) = self.close.get() {
+            close(&stored_name(cached_name));
+        }
         let path = self.dir.join(cached_name);
         if unless_missing(self.disk.remove(&path)).is_err() {
             self.undeleted.lock().insert(cached_name.to_owned());
@@ -242,17 +268,31 @@ mod tests {
         assert_eq!(cache.names(), ["d", "c", "b"]);
         cache.keep("large", &[0; 61]);
         assert_eq!(cache.read("large"), Ok(None));
-        assert_eq!(cache.shrink(0), ["a", "b", "c", "d", "large"]);
-        assert_eq!(cache.shrink(0), [""; 0], "each is reported once");
+    }
+
+    #[test]
+    fn a_file_is_closed_whatever_makes_it_leave() {
+        let disk = SimDisk::new();
+        disk.set_capacity(Some(100));
+        let cache = DiskCache::open(Arc::new(disk), "/cache".into(), 60).unwrap();
+        let closed = Arc::new(Mutex::new(Vec::new()));
+        let noted = closed.clone();
+        let _ = cache.close.set(Box::new(move |name| noted.lock().push(name.to_owned())));
+        for name in ["t/a", "t/b", "t/c", "t/d"] {
+            cache.keep(name, &[0; 20]);
+        }
+        assert_eq!(*closed.lock(), ["t/a"], "the cache's own limit");
+        cache.shrink(60);
+        assert_eq!(*closed.lock(), ["t/a", "t/b"], "the disk's");
     }
 
     #[test]
     fn the_cache_gives_way_to_other_files() {
         let (disk, cache) = full_cache();
         disk.put(&PathBuf::from("/other"), &[0; 10]);
-        assert_eq!(cache.shrink(0), ["a"]);
+        cache.shrink(0);
         assert_eq!(cache.names(), ["c", "b"]);
-        assert_eq!(cache.shrink(30), ["b"]);
+        cache.shrink(30);
         assert_eq!(cache.names(), ["c"]);
         assert_eq!(disk.files().len(), 2);
     }

@@ -86,16 +86,14 @@ impl Turn<'_> {
         if let Some(open) = cache.get(&kept.file.name) {
             return Ok(open);
         }
-        let cache = cache.clone();
+        let open = self.history.opener(cache, kept);
         if !kept.is_stored() {
-            let open = self
-                .history
-                .open_whole(self.router, kept, move |file, bytes| cache.open(file, bytes));
-            return open.await.map_err(|why| Stopped::Failed(kept.clone(), why));
+            let opened = self.history.open_whole(self.router, kept, open).await;
+            return opened.map_err(|why| Stopped::Failed(kept.clone(), why));
         }
         let content = self.downloaded.get(&kept.file.name).cloned();
         let content = content.ok_or_else(|| Stopped::Needs(vec![kept.clone()]))?;
-        work_on(kept, move |kept| cache.open(&kept.file, content)).await
+        work_on(kept, move |kept| open(&kept.file, content)).await
     }
 
     /// Like [`Self::open`], for files that are needed together.

@@ -14,6 +14,7 @@ use tallymesh_storage::disk::Disk;
 
 use crate::config;
 
+#[derive(Clone)]
 pub struct Store(Lake);
 
 impl Store {
@@ -59,8 +60,20 @@ impl Store {
         self.0.leave_free(bytes);
     }
 
-    pub fn shrink_cache(&self, bytes: u64) -> Vec<String> {
-        self.0.shrink_cache(bytes)
+    pub fn shrink_cache(&self, bytes: u64) {
+        self.0.shrink_cache(bytes);
+    }
+
+    pub fn close_with(&self, close: impl Fn(&str) + Send + Sync + 'static) {
+        self.0.close_with(close);
+    }
+
+    pub fn is_cached(&self, name: &str) -> bool {
+        self.0.is_cached(name)
+    }
+
+    pub fn note_use(&self, name: &str) {
+        self.0.note_use(name);
     }
 
     pub fn spare(&self, name: &str) {

@@ -14,6 +14,7 @@ use tallymesh_storage::disk::Disk;
 
 use crate::config;
 
+#[derive(Clone)]
 pub enum Store {}
 
 impl Store {
@@ -42,7 +43,19 @@ impl Store {
         match *self {}
     }
 
-    pub fn shrink_cache(&self, _: u64) -> Vec<String> {
+    pub fn shrink_cache(&self, _: u64) {
+        match *self {}
+    }
+
+    pub fn close_with(&self, _: impl Fn(&str) + Send + Sync + 'static) {
+        match *self {}
+    }
+
+    pub fn is_cached(&self, _: &str) -> bool {
+        match *self {}
+    }
+
+    pub fn note_use(&self, _: &str) {
         match *self {}
     }
 

@@ -1,5 +1,7 @@
 //! Tests uploads beside a shard's writer, and beside files that the store refuses.
 
+use std::sync::Arc;
+
 use futures::future::join;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
@@ -112,4 +114,23 @@ async fn a_file_gets_its_class_once_it_has_settled_and_raw_events_age_from_their
     assert_eq!([1, 3].map(|days| classes.due(moved.iter(), after(days)).len()), [0, 1]);
     assert_eq!(classes.is_settling(store, &moved[0], after(3)).await, Ok(false));
     node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_has_moved_to_the_store_is_closed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (node, shard) = (Node::alone(dir.path()).await, ShardId(0));
+    let (history, router) = (&node.history, &node.router);
+    node.send_saved(0).await;
+    assert!(history.offload_raw_events(router, shard, node.now_ms()).await);
+    let kept = node.look(shard, |state| state.kept_files().next().cloned()).await;
+    let open = history.open_raw(&kept.expect("a file"));
+    let open = Arc::downgrade(&open.expect("opens"));
+
+    history.close_files_that_left_the_shards(router);
+    assert_eq!(open.strong_count(), 1, "the shard still has it");
+    assert_eq!(history.store_one_file(router, shard, node.now_ms()).await, Ok(true));
+    history.close_files_that_left_the_shards(router);
+    assert_eq!(open.strong_count(), 0);
+    router.shutdown().await;
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{audit_of, read_only, serve};
 use crate::http::harness::{TestNode, answer, client, in_time};
-use crate::http::lake::{roomy, until_files};
+use crate::http::lake::{files, roomy, until_files};
 use crate::http::process::Running;
 use crate::http::read::sql;
 
@@ -58,10 +58,10 @@ impl Years {
     }
 
     async fn start(&self, at_once: usize) -> Reader {
-        self.start_with(at_once, "lake.warm=0B").await
+        self.start_with(at_once, &["lake.warm=0B"]).await
     }
 
-    async fn start_with(&self, at_once: usize, cache: &str) -> Reader {
+    async fn start_with(&self, at_once: usize, settings: &[&str]) -> Reader {
         let (keys, requested) = watch::channel(Vec::<String>::new());
         let on_download = move |key: String| async move {
             if key.contains("/events/data/") {
@@ -76,7 +76,10 @@ impl Years {
         };
         let url = read_only(self.lake.path().to_owned(), on_download).await;
         let program = format!("sql.program={}", sql::program().unwrap_or_default().display());
-        Reader { running: serve(&self.node, &url, &[&program, cache]), requested }
+        Reader {
+            running: serve(&self.node, &url, &[&[program.as_str()], settings].concat()),
+            requested,
+        }
     }
 }
 
@@ -97,6 +100,14 @@ impl Reader {
     async fn sql(&self, query: &str) -> Value {
         let body = json!({"query": query, "settings": {"metric_engine": false}});
         self.ask("/v1/sql", Some(body)).await["rows"].take()
+    }
+
+    /// Adds up the values in a range, which only the raw events can do by user.
+    async fn sum(&self, range: &str) -> f64 {
+        let path = format!("/v1/query?metric=buy&{range}&agg=sum&group_by=user_id&limit=100");
+        let rows = self.ask(&path, None).await["data"].take();
+        let sums = rows.as_array().expect("rows").iter().map(|row| &row["values"]["sum"]);
+        sums.map(|sum| sum.as_f64().expect("a number")).sum()
     }
 
     fn files(&self) -> usize {
@@ -185,8 +196,49 @@ async fn audits_and_deletions_read_ahead() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_view_says_how_much_is_cached() {
     let years = Years::new().await;
-    let reader = years.start_with(1, "lake.warm=64MiB").await;
+    let reader = years.start_with(1, &["lake.warm=64MiB"]).await;
     reader.ask(&format!("/v1/events?{RANGE}&limit=2"), None).await;
     let store = reader.ask("/v1/cluster", None).await["history_store"].take();
     assert!(store["cached_bytes"].as_u64() > Some(0), "{store}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_only_held_while_it_is_cached() {
+    let years = Years::new().await;
+    // The cache leaves three times this share of the disk free.
+    let no_room = ["disk.readonly_below=1000GiB", "disk.readonly_below_percent=34"];
+    for (settings, is_cached) in
+        [(&["lake.warm=64MiB"][..], true), (&["lake.warm=0B"], false), (&no_room, false)]
+    {
+        let reader = years.start_with(1, settings).await;
+        assert_eq!(reader.sum(RANGE).await, (MONTHS * (MONTHS - 1)) as f64);
+        let before = reader.requested.borrow().len();
+        assert_eq!(reader.sum(RANGE).await, (MONTHS * (MONTHS - 1)) as f64);
+        let again = reader.requested.borrow().len() - before;
+        // Even the smallest cache keeps one file.
+        assert_eq!(again < MONTHS - 1, is_cached, "{settings:?}: {again} downloads");
+        drop(reader);
+        let cache = std::path::Path::new(&years.node.config.node.data_dir).join("history");
+        std::fs::remove_dir_all(cache).expect("removes");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_read_all_the_time_stays_cached() {
+    let years = Years::new().await;
+    let sizes = files(years.lake.path()).into_iter().filter_map(|path| path.metadata().ok());
+    let largest = sizes.map(|about| about.len()).max().expect("has files");
+    let reader = years.start_with(1, &[&format!("lake.warm={}B", 8 * largest)]).await;
+    let of = |month: usize| format!("from={}&to={}", time(month, 1), time(month, 28));
+    reader.sum(&of(83)).await;
+    let downloads =
+        || reader.requested.borrow().iter().filter(|key| key.contains("2025-12")).count();
+    let before = downloads();
+    for month in 0..30 {
+        assert_eq!(
+            [reader.sum(&of(month)).await, reader.sum(&of(83)).await],
+            [2.0 * month as f64, 166.0]
+        );
+    }
+    assert_eq!(downloads(), before);
 }
