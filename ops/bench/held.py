@@ -25,8 +25,8 @@ EVENTS = int(os.environ.get("EVENTS", 12_000_000))
 SETTINGS = ("cluster.shards=2", "retention.journeys=0s")
 CACHES = {
     "a cache of 64 MiB": ("lake.warm=64MiB",),
-    # The cache leaves three times this share of the disk free.
-    "no room for a cache": ("disk.readonly_below=1000GiB", "disk.readonly_below_percent=34"),
+    # The cache leaves three times this much of the disk free.
+    "no room for a cache": (f"disk.readonly_below={shutil.disk_usage('.').free * 2 // 5}B", "disk.readonly_below_percent=50"),
 }
 FUNNEL = {"steps": "page_view,button_click", "window": "1h", "group_by": "referrer"}
 # The path, its parameters, and how many clients ask at once.
