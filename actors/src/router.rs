@@ -16,6 +16,7 @@ mod scatter;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tallymesh_cluster::meta::group::MetaGroup;
 use tallymesh_cluster::services::NodeServices;
 use tallymesh_cluster::{Cluster, ClusterOptions, NodeOptions, Route, StartError};
@@ -89,9 +90,11 @@ impl ShardRouter {
     /// # Errors
     /// The directory is in use or has another number of shards, the disk fails, or the settings do
     /// not fit the data.
-    pub async fn start(options: NodeOptions) -> Result<Self, StartError> {
-        let lock = lock(&options)?;
-        start::start(options, Blocking::Threads, Some(lock)).await
+    pub fn start(options: NodeOptions) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let lock = lock(&options)?;
+            start::start(options, Blocking::Threads, Some(lock)).await
+        })
     }
 
     /// Starts a node of a cluster. It creates the cluster with the other initial members, or joins
@@ -101,13 +104,15 @@ impl ShardRouter {
     ///
     /// # Errors
     /// See [`ShardRouter::start`]. Also fails if the node is incompatible with the cluster.
-    pub async fn start_cluster(
+    pub fn start_cluster(
         options: NodeOptions,
         cluster: ClusterOptions,
         waiting: &watch::Sender<String>,
-    ) -> Result<Self, StartError> {
-        let lock = lock(&options)?;
-        start::start_cluster(options, cluster, Some(lock), waiting).await
+    ) -> BoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(async move {
+            let lock = lock(&options)?;
+            start::start_cluster(options, cluster, Some(lock), waiting).await
+        })
     }
 
     /// Whether the directory already belongs to a cluster.

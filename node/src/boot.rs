@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::StartError;
+use tallymesh_node_services::background;
 use tallymesh_node_services::node::machine::node_options;
 use tallymesh_storage::dead_letters::{DeadLetterLimits, DeadLetters};
 use tallymesh_storage::dir_lock::DirLock;
@@ -17,41 +18,22 @@ use tallymesh_supervision::Context;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::alerts;
-use crate::audit::Auditor;
 use crate::clickhouse::Export;
 use crate::config::{Config, ConfigError, Sources};
 use crate::http::{
     App, COME_BACK_TIME, ClientTls, Port, keep_live, refuse_while_waiting, serve_http,
 };
-use crate::ingest::dead_letters;
 use crate::kafka;
 use crate::lake::History;
 use crate::lake::current::Current;
 use crate::lake::tables::Tables;
-use crate::panel_metrics;
 use crate::postgres;
 use crate::replay::uncounted;
-use crate::replay::worker::Replays;
 
 pub use tallymesh_node_services::node::machine::Machine;
 
-/// Names of actors in the supervision tree. Operators see them in `tallymesh cluster actors`.
+/// Name of an actor in the supervision tree. The others are in [`background`].
 const DISK_SPACE: &str = "disk-space";
-const LIVE_QUERIES: &str = "live-queries";
-const DEAD_LETTERS: &str = "dead-letters";
-const CLICKHOUSE: &str = "clickhouse";
-const CLICKHOUSE_EVENTS: &str = "clickhouse-events";
-const AUDIT: &str = "audit";
-const BACKUPS: &str = "backups";
-const HISTORY: &str = "history";
-const TABLES: &str = "tables";
-const REPLAYS: &str = "replays";
-const KEYS: &str = "keys";
-const ALERTS: &str = "alerts";
-const ALERT_MESSAGES: &str = "alert-messages";
-const SHOWN: &str = "shown";
-const SQL: &str = "sql";
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
@@ -161,16 +143,11 @@ impl RunningNode {
         // The configuration may have added metrics.
         uncounted::survey_briefly(&router).await;
         let dead_letters = open_dead_letters(&config, data_dir.join("dead-letters")).await?;
-        let letters = dead_letters.clone();
-        router
-            .supervisor()
-            .spawn(DEAD_LETTERS, move |context| dead_letters::write(letters.clone(), context));
-        let disk = machine.disk.clone();
         let clickhouse = Export::new(
             &config.clickhouse,
             router.clone(),
             history.clone(),
-            disk.clone(),
+            machine.disk.clone(),
             &data_dir,
         )?;
         let tables = Tables::new(history.clone(), router.clone(), &data_dir, config.lake_tables()?);
@@ -203,58 +180,11 @@ impl RunningNode {
         })?;
         let server = serve_http(listener, tls.clone(), app.clone())
             .map_err(|source| BootError::Listen { addr: address, source })?;
-        let (space, live) = (app.clone(), app.clone());
-        let keyring = app.auth.keyring.clone();
-        app.router.supervisor().spawn(KEYS, move |context| keyring.clone().follow(context));
+        let space = app.clone();
         app.router
             .supervisor()
             .spawn(DISK_SPACE, move |context| look_after(space.clone(), tls.clone(), context));
-        app.router
-            .supervisor()
-            .spawn(LIVE_QUERIES, move |context| keep_live(live.clone(), context));
-        let (judging, sending) = (app.clone(), app.clone());
-        app.router
-            .supervisor()
-            .spawn(ALERT_MESSAGES, move |context| alerts::outbox::run(sending.clone(), context));
-        app.router
-            .supervisor()
-            .spawn(ALERTS, move |context| alerts::judge::run(judging.clone(), context));
-        let shown = app.clone();
-        app.router
-            .supervisor()
-            .spawn(SHOWN, move |context| panel_metrics::run(shown.clone(), context));
-        if let Some(export) = app.clickhouse.clone() {
-            if app.config.clickhouse.events {
-                let export = export.clone();
-                app.router
-                    .supervisor()
-                    .spawn(CLICKHOUSE_EVENTS, move |context| export.clone().send_events(context));
-            }
-            app.router.supervisor().spawn(CLICKHOUSE, move |context| export.clone().run(context));
-        }
-        let auditor = Arc::new(Auditor {
-            router: app.router.clone(),
-            clickhouse: app.clickhouse.clone(),
-            history: history.clone(),
-            tables: app.tables.clone(),
-            disk,
-            data_dir: data_dir.clone(),
-            node: app.config.node.name.clone(),
-            every: app.config.audit.every.duration(),
-        });
-        app.router.supervisor().spawn(AUDIT, move |context| auditor.clone().run(context));
-        let backups = app.backups.clone();
-        app.router.supervisor().spawn(BACKUPS, move |context| backups.clone().run(context));
-        let tables = app.tables.clone();
-        app.router.supervisor().spawn(TABLES, move |context| tables.clone().run(context));
-        let sql = app.sql.clone();
-        app.router.supervisor().spawn(SQL, move |context| sql.clone().run(context));
-        let replays = Replays::new(app.router.clone(), history.clone(), app.ids.clone());
-        app.router.supervisor().spawn(REPLAYS, move |context| replays.clone().run(context));
-        let router = app.router.clone();
-        app.router
-            .supervisor()
-            .spawn(HISTORY, move |context| history.clone().run(router.clone(), context));
+        background::start(&app, &history, keep_live);
         tracing::info!(
             url = %format!("{}://{}", app.config.http.scheme(), server.address()),
             node = app.config.node.name,
@@ -319,22 +249,7 @@ impl RunningNode {
             }
         };
         tokio::join!(self.server.shutdown(drain_timeout), kafka, postgres);
-        for actor in [
-            SQL,
-            BACKUPS,
-            SHOWN,
-            ALERTS,
-            ALERT_MESSAGES,
-            LIVE_QUERIES,
-            AUDIT,
-            CLICKHOUSE,
-            CLICKHOUSE_EVENTS,
-            REPLAYS,
-            TABLES,
-            HISTORY,
-        ] {
-            app.router.supervisor().stop_actor(actor).await;
-        }
+        background::stop(&app).await;
         app.router.shutdown().await;
         let dead_letters = app.dead_letters.clone();
         // A panic has been logged already, and there is nothing left to do about it here.

@@ -17,6 +17,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use tallymesh_cli::admin::{
     alerts, annotations, audit, cluster, dashboards, health, keys, lake, metrics, replay, schemas,
 };
@@ -24,7 +26,7 @@ use tallymesh_cli::admin::{
 use tallymesh_cli::chaos;
 use tallymesh_cli::read::{events, funnel, journeys, queries, query, sql, tail};
 use tallymesh_cli::write::{dead_letters, profiles, seed};
-use tallymesh_cli::{bench, client, output};
+use tallymesh_cli::{CliError, bench, client, output};
 
 /// Maximum wait for threads once a command has ended. One may be stuck on a file system that hangs.
 const EXIT_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -145,51 +147,55 @@ pub fn run(cli: Cli) -> ExitCode {
             return ExitCode::from(1);
         }
     };
-    let result = runtime.block_on(async {
-        match cli.command {
-            Command::Serve(args) => serve::run(args).await,
-            Command::Demo(args) => demo::run(args).await,
-            Command::Seed(args) => seed::run(args).await,
-            Command::Consume(args) => consume::run(*args).await,
-            Command::Query(args) => query::run(*args).await,
-            Command::Sql(args) => sql::run(args).await,
-            Command::Replay(args) => replay::run(args).await,
-            Command::Events(args) => events::run(*args).await,
-            Command::User(args) => events::run_user(*args).await,
-            Command::Funnel(args) => funnel::run(*args).await,
-            Command::Sessions(args) => journeys::run_sessions(*args).await,
-            Command::Retention(args) => journeys::run_retention(*args).await,
-            Command::Paths(args) => journeys::run_paths(*args).await,
-            Command::Queries(args) => queries::run(args).await,
-            Command::Tail(args) => tail::run(args).await,
-            Command::Health(args) => health::run(args).await,
-            Command::Cluster(args) => cluster::run(args).await,
-            Command::Lake(args) => lake::run(args).await,
-            Command::Audit(args) => audit::run(*args).await,
-            Command::Backup(args) => backup::run(*args).await,
-            Command::Restore(args) => restore::run(*args).await,
-            Command::Salvage(args) => salvage::run(args).await,
-            Command::ClickHouse(args) => clickhouse::run(args).await,
-            Command::Keys(args) => keys::run(args).await,
-            Command::Tenants(args) => keys::tenants::run(args).await,
-            Command::Profiles(args) => profiles::run(args).await,
-            Command::Metrics(args) => metrics::run(args).await,
-            Command::Schemas(args) => schemas::run(args).await,
-            Command::Dashboards(args) => dashboards::run(args).await,
-            Command::Annotations(args) => annotations::run(args).await,
-            Command::Alerts(args) => alerts::run(*args).await,
-            Command::DeadLetters(args) => dead_letters::run(args).await,
-            Command::Bench(args) => bench::run(args).await,
-            #[cfg(feature = "chaos")]
-            Command::Chaos(args) => chaos::run(args).await,
-            Command::Completions { shell } => {
-                let mut script = Vec::new();
-                clap_complete::generate(shell, &mut Cli::command(), "tallymesh", &mut script);
-                output::print_text(&String::from_utf8_lossy(&script))
-            }
-        }
-    });
+    let result = runtime.block_on(dispatch(cli.command));
     let code = client::finish(result);
     runtime.shutdown_timeout(EXIT_WAIT_MAX);
     code
+}
+
+/// The future of a command. Each is boxed by itself, or all would be inlined into one function,
+/// which is slow to optimise.
+fn dispatch(command: Command) -> LocalBoxFuture<'static, Result<(), CliError>> {
+    match command {
+        Command::Serve(args) => serve::run(args).boxed_local(),
+        Command::Demo(args) => demo::run(args).boxed_local(),
+        Command::Seed(args) => seed::run(args).boxed_local(),
+        Command::Consume(args) => consume::run(*args).boxed_local(),
+        Command::Query(args) => query::run(*args).boxed_local(),
+        Command::Sql(args) => sql::run(args).boxed_local(),
+        Command::Replay(args) => replay::run(args).boxed_local(),
+        Command::Events(args) => events::run(*args).boxed_local(),
+        Command::User(args) => events::run_user(*args).boxed_local(),
+        Command::Funnel(args) => funnel::run(*args).boxed_local(),
+        Command::Sessions(args) => journeys::run_sessions(*args).boxed_local(),
+        Command::Retention(args) => journeys::run_retention(*args).boxed_local(),
+        Command::Paths(args) => journeys::run_paths(*args).boxed_local(),
+        Command::Queries(args) => queries::run(args).boxed_local(),
+        Command::Tail(args) => tail::run(args).boxed_local(),
+        Command::Health(args) => health::run(args).boxed_local(),
+        Command::Cluster(args) => cluster::run(args).boxed_local(),
+        Command::Lake(args) => lake::run(args).boxed_local(),
+        Command::Audit(args) => audit::run(*args).boxed_local(),
+        Command::Backup(args) => backup::run(*args).boxed_local(),
+        Command::Restore(args) => restore::run(*args).boxed_local(),
+        Command::Salvage(args) => salvage::run(args).boxed_local(),
+        Command::ClickHouse(args) => clickhouse::run(args).boxed_local(),
+        Command::Keys(args) => keys::run(args).boxed_local(),
+        Command::Tenants(args) => keys::tenants::run(args).boxed_local(),
+        Command::Profiles(args) => profiles::run(args).boxed_local(),
+        Command::Metrics(args) => metrics::run(args).boxed_local(),
+        Command::Schemas(args) => schemas::run(args).boxed_local(),
+        Command::Dashboards(args) => dashboards::run(args).boxed_local(),
+        Command::Annotations(args) => annotations::run(args).boxed_local(),
+        Command::Alerts(args) => alerts::run(*args).boxed_local(),
+        Command::DeadLetters(args) => dead_letters::run(args).boxed_local(),
+        Command::Bench(args) => bench::run(args).boxed_local(),
+        #[cfg(feature = "chaos")]
+        Command::Chaos(args) => chaos::run(args).boxed_local(),
+        Command::Completions { shell } => Box::pin(async move {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "tallymesh", &mut script);
+            output::print_text(&String::from_utf8_lossy(&script))
+        }),
+    }
 }

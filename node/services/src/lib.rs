@@ -1,10 +1,11 @@
 //! Services that a node runs beside its shards: ingest, queries, history in files, exports, audits,
 //! backups and alerts. [`App`] holds them all. `node/api` calls them on behalf of clients;
-//! `node/src/boot.rs` starts and stops them.
+//! [`background`] starts and stops their actors.
 
 pub mod alerts;
 mod app;
 pub mod audit;
+pub mod background;
 pub mod backup;
 pub mod clickhouse;
 pub mod documents;

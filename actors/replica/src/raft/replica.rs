@@ -128,10 +128,12 @@ impl RaftReplica {
     ///
     /// # Errors
     /// Why the replica stopped.
-    pub async fn open(open: OpenReplica) -> Result<Self, ReplicatorError> {
-        let replica = Self::join(OpenReplica { log: open.log.alone(), ..open }, Alone).await?;
-        lead_alone(&replica.raft, replica.node, &replica.stop).await?;
-        Ok(replica)
+    pub fn open(open: OpenReplica) -> BoxFuture<'static, Result<Self, ReplicatorError>> {
+        Box::pin(async move {
+            let replica = Self::join(OpenReplica { log: open.log.alone(), ..open }, Alone).await?;
+            lead_alone(&replica.raft, replica.node, &replica.stop).await?;
+            Ok(replica)
+        })
     }
 
     /// Opens a replica of a group with several members, without waiting for them. To create the
@@ -151,19 +153,21 @@ impl RaftReplica {
     ///
     /// # Errors
     /// Why the replica stopped.
-    pub async fn join_cluster(
+    pub fn join_cluster(
         open: OpenReplica,
         networks: PeerNetworks,
         limits: CatchUpLimits,
-    ) -> Result<Self, ReplicatorError> {
-        let sent = networks.sent_snapshots();
-        let replica = Self::open_with(open, networks, u64::MAX).await?;
-        let (raft, log) = (replica.raft.clone(), replica.end.clone());
-        let purger = Purger { raft, log, snapshots: replica.snapshots.clone(), sent, limits };
-        *replica.purging.lock() = Some(purger.spawn());
-        // The cluster's failure detector decides when to start an election.
-        replica.raft.runtime_config().elect(false);
-        Ok(replica)
+    ) -> BoxFuture<'static, Result<Self, ReplicatorError>> {
+        Box::pin(async move {
+            let sent = networks.sent_snapshots();
+            let replica = Self::open_with(open, networks, u64::MAX).await?;
+            let (raft, log) = (replica.raft.clone(), replica.end.clone());
+            let purger = Purger { raft, log, snapshots: replica.snapshots.clone(), sent, limits };
+            *replica.purging.lock() = Some(purger.spawn());
+            // The cluster's failure detector decides when to start an election.
+            replica.raft.runtime_config().elect(false);
+            Ok(replica)
+        })
     }
 
     async fn open_with<N: RaftNetworkFactory<ShardRaft>>(

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
 use tallymesh_cluster::meta::group::META;
 use tallymesh_cluster::meta::group::machine::{MetaMachine, encode};
@@ -120,46 +121,54 @@ impl Salvage {
     ///
     /// # Errors
     /// A disk error. No file is lost, and it can be run again.
-    pub async fn run(self, commands: Vec<MetaCommand>) -> Result<PathBuf, StartError> {
-        let LocalOptions { disk, clock, data_dir: dir, .. } = &self.options;
-        let [unfinished, finished] = [UNFINISHED_LOG, NEW_LOG].map(|name| dir.join(name));
-        check_movable(dir, &log_dir(dir))?;
-        for (shard, _) in
-            (0..).zip(&self.shards).filter(|(_, of)| of.damage.is_some() || !of.unused.is_empty())
-        {
-            check_movable(dir, &self.options.shard_dir(ShardId(shard)))?;
-        }
-        if self.is_interrupted {
+    pub fn run(
+        self,
+        commands: Vec<MetaCommand>,
+    ) -> BoxFuture<'static, Result<PathBuf, StartError>> {
+        Box::pin(async move {
+            let LocalOptions { disk, clock, data_dir: dir, .. } = &self.options;
+            let [unfinished, finished] = [UNFINISHED_LOG, NEW_LOG].map(|name| dir.join(name));
+            check_movable(dir, &log_dir(dir))?;
+            for (shard, _) in (0..)
+                .zip(&self.shards)
+                .filter(|(_, of)| of.damage.is_some() || !of.unused.is_empty())
+            {
+                check_movable(dir, &self.options.shard_dir(ShardId(shard)))?;
+            }
+            if self.is_interrupted {
+                rename(&self.options, &finished, &log_dir(dir))?;
+            }
+            // By way of the other name, so that a half-deleted log is never taken for a finished one.
+            remove_dir(&unfinished)?;
+            rename(&self.options, &finished, &unfinished)?;
+            remove_dir(&unfinished)?;
+            if let Err(error) = self.write_log(&unfinished, commands).await {
+                // Best effort: the disk may be full.
+                let _ = remove_dir(&unfinished);
+                return Err(error);
+            }
+            let aside = dir.join("damaged").join(rfc3339(clock.wall_ms()).replace(':', "-"));
+            disk.create_dir_all(&aside).map_err(|e| StorageError::io("create", &aside, e))?;
+            for (number, shard) in (0..).zip(&self.shards) {
+                let (from, to) = (
+                    self.options.shard_dir(ShardId(number)),
+                    aside.join(format!("shard-{number}")),
+                );
+                if shard.damage.is_some() {
+                    // At once, because a shard that is opened without its manifest deletes the rest.
+                    rename(&self.options, &from, &to)?;
+                    continue;
+                }
+                for name in &shard.unused {
+                    disk.create_dir_all(&to).map_err(|e| StorageError::io("create", &to, e))?;
+                    rename(&self.options, &from.join(name), &to.join(name))?;
+                }
+            }
+            rename(&self.options, &unfinished, &finished)?;
+            rename(&self.options, &log_dir(dir), &aside.join("log"))?;
             rename(&self.options, &finished, &log_dir(dir))?;
-        }
-        // By way of the other name, so that a half-deleted log is never taken for a finished one.
-        remove_dir(&unfinished)?;
-        rename(&self.options, &finished, &unfinished)?;
-        remove_dir(&unfinished)?;
-        if let Err(error) = self.write_log(&unfinished, commands).await {
-            // Best effort: the disk may be full.
-            let _ = remove_dir(&unfinished);
-            return Err(error);
-        }
-        let aside = dir.join("damaged").join(rfc3339(clock.wall_ms()).replace(':', "-"));
-        disk.create_dir_all(&aside).map_err(|e| StorageError::io("create", &aside, e))?;
-        for (number, shard) in (0..).zip(&self.shards) {
-            let (from, to) =
-                (self.options.shard_dir(ShardId(number)), aside.join(format!("shard-{number}")));
-            if shard.damage.is_some() {
-                // At once, because a shard that is opened without its manifest deletes the rest.
-                rename(&self.options, &from, &to)?;
-                continue;
-            }
-            for name in &shard.unused {
-                disk.create_dir_all(&to).map_err(|e| StorageError::io("create", &to, e))?;
-                rename(&self.options, &from.join(name), &to.join(name))?;
-            }
-        }
-        rename(&self.options, &unfinished, &finished)?;
-        rename(&self.options, &log_dir(dir), &aside.join("log"))?;
-        rename(&self.options, &finished, &log_dir(dir))?;
-        Ok(aside)
+            Ok(aside)
+        })
     }
 
     async fn write_log(&self, dir: &Path, commands: Vec<MetaCommand>) -> Result<(), StartError> {

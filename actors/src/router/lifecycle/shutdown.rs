@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use tallymesh_replica::local::SHARDS;
 use tokio::time::Instant;
 
@@ -23,54 +23,60 @@ const METADATA_OFFERS_MAX: usize = 2;
 impl ShardRouter {
     /// Transfers leadership of all groups to other nodes where possible. This node still accepts
     /// requests, and forwards them to the new leaders. This is the first step of a shutdown.
-    pub async fn leave(&self) {
-        // All later steps may wait for the log.
-        self.local().log().stop_waiting();
-        let Some(cluster) = self.cluster() else { return };
-        cluster.leave();
-        let until = Instant::now() + LEAVE_TIME_MAX;
-        // Each group goes at its own pace.
-        let shards = self.local().running().into_iter().map(|shard| async move {
-            let shard = shard.parts.id;
-            while let Some(target) = cluster.target(shard).filter(|_| Instant::now() < until) {
-                cluster.transfer(shard, target).await;
-                if cluster.target(shard).is_some() {
-                    tokio::time::sleep(RETRY_AFTER).await;
+    pub fn leave(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // All later steps may wait for the log.
+            self.local().log().stop_waiting();
+            let Some(cluster) = self.cluster() else { return };
+            cluster.leave();
+            let until = Instant::now() + LEAVE_TIME_MAX;
+            // Each group goes at its own pace.
+            let shards = self.local().running().into_iter().map(|shard| async move {
+                let shard = shard.parts.id;
+                while let Some(target) = cluster.target(shard).filter(|_| Instant::now() < until) {
+                    cluster.transfer(shard, target).await;
+                    if cluster.target(shard).is_some() {
+                        tokio::time::sleep(RETRY_AFTER).await;
+                    }
                 }
-            }
-        });
-        let metadata = async {
-            for _ in 0..METADATA_OFFERS_MAX {
-                if let Some(target) = cluster.metadata_target().filter(|_| Instant::now() < until) {
-                    cluster.transfer_metadata(target).await;
+            });
+            let metadata = async {
+                for _ in 0..METADATA_OFFERS_MAX {
+                    if let Some(target) =
+                        cluster.metadata_target().filter(|_| Instant::now() < until)
+                    {
+                        cluster.transfer_metadata(target).await;
+                    }
                 }
-            }
-        };
-        let all = join(join_all(shards), metadata);
-        let _ = tokio::time::timeout_at(until + LAST_ATTEMPT_TIME_MAX, all).await;
+            };
+            let all = join(join_all(shards), metadata);
+            let _ = tokio::time::timeout_at(until + LAST_ATTEMPT_TIME_MAX, all).await;
+        })
     }
 
     /// Completes queued writes, writes snapshots where that is quick, and closes the log.
     /// Idempotent.
-    pub async fn shutdown(&self) {
-        self.leave().await;
-        self.local().refuse_appends();
-        // A second caller waits for the first.
-        let mut owned = self.inner.owned.lock().await;
-        let Some(_owned) = owned.take() else { return };
-        let services = &self.inner.services;
-        services.queries.shutdown().await;
-        services.supervisor.stop_actor(SHARDS).await;
-        if let Some(cluster) = self.cluster() {
-            // Stop the actors first, so that they open no more replicas.
-            cluster.stop_actors().await;
-        }
-        self.local().shutdown(&services.supervisor).await;
-        match self.cluster() {
-            Some(cluster) => cluster.shutdown().await,
-            None => self.inner.meta.shutdown().await,
-        }
-        // This also stops the log's writer, which everything else has used until now.
-        services.supervisor.end().await;
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.leave().await;
+            self.local().refuse_appends();
+            // A second caller waits for the first.
+            let mut owned = self.inner.owned.lock().await;
+            let Some(_owned) = owned.take() else { return };
+            let services = &self.inner.services;
+            services.queries.shutdown().await;
+            services.supervisor.stop_actor(SHARDS).await;
+            if let Some(cluster) = self.cluster() {
+                // Stop the actors first, so that they open no more replicas.
+                cluster.stop_actors().await;
+            }
+            self.local().shutdown(&services.supervisor).await;
+            match self.cluster() {
+                Some(cluster) => cluster.shutdown().await,
+                None => self.inner.meta.shutdown().await,
+            }
+            // This also stops the log's writer, which everything else has used until now.
+            services.supervisor.end().await;
+        })
     }
 }

@@ -20,6 +20,7 @@ use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::Stream;
+use futures::future::BoxFuture;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::Answer;
 use tallymesh_protocol::query::request::{MetricQuery, QueryParams, ResponseFormat};
@@ -88,13 +89,15 @@ impl Source for Node {
 }
 
 /// Keeps watched queries up to date until the node drains.
-pub async fn keep_live(app: AppState, mut context: Context) {
-    let (hub, life) = (app.live.clone(), app.life.clone());
-    // The hub stops as soon as the node drains, before its actor is told to stop.
-    context.wait(hub.clone().run(Node(app), life)).await;
-    let sessions = hub.sessions();
-    sessions.close();
-    sessions.wait().await;
+pub fn keep_live(app: AppState, mut context: Context) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (hub, life) = (app.live.clone(), app.life.clone());
+        // The hub stops as soon as the node drains, before its actor is told to stop.
+        context.wait(hub.clone().run(Node(app), life)).await;
+        let sessions = hub.sessions();
+        sessions.close();
+        sessions.wait().await;
+    })
 }
 
 /// Subscribes `watcher` to the query in `text`, a query string.

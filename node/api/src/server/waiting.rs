@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER};
@@ -34,22 +35,24 @@ pub const COME_BACK_TIME: Duration = Duration::from_secs(5);
 
 /// Answers every request with status 503 and the latest reason in `why`, after waiting for
 /// `delay`. Runs until dropped, which also closes its connections.
-pub async fn refuse_while_waiting(
-    listener: &TcpListener,
-    tls: Option<&Arc<ClientTls>>,
+pub fn refuse_while_waiting<'a>(
+    listener: &'a TcpListener,
+    tls: Option<&'a Arc<ClientTls>>,
     delay: Duration,
     why: watch::Receiver<String>,
-) -> Infallible {
-    tokio::time::sleep(delay).await;
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            (stream, _) = next_connection(listener), if connections.len() < CONNECTIONS_MAX => {
-                connections.spawn(refuse(stream, tls.cloned(), why.clone()));
+) -> BoxFuture<'a, Infallible> {
+    Box::pin(async move {
+        tokio::time::sleep(delay).await;
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                Some(_) = connections.join_next(), if !connections.is_empty() => {}
+                (stream, _) = next_connection(listener), if connections.len() < CONNECTIONS_MAX => {
+                    connections.spawn(refuse(stream, tls.cloned(), why.clone()));
+                }
             }
         }
-    }
+    })
 }
 
 async fn refuse(stream: TcpStream, tls: Option<Arc<ClientTls>>, why: watch::Receiver<String>) {

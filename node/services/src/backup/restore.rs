@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_actors::Restoring;
 use tallymesh_cluster::meta::alerts::{AlertsChange, Judged, STANDING_BYTES_MAX};
@@ -180,25 +181,27 @@ fn check_room(machine: &Machine, dir: &Path, needed_bytes: u64) -> Result<(), St
 ///
 /// # Errors
 /// The backup cannot be read, or the requested retention is refused.
-pub async fn forecast(
-    config: &Config,
-    machine: &Machine,
-    vault: &Vault<'_>,
-    manifest: &Manifest,
-    choices: &Choices,
-) -> Result<Forecast, String> {
-    let kept = Retention::of_cluster(&metadata(vault, manifest, choices).await?);
-    let mut shards = Vec::new();
-    for (shard, saved) in manifest.shards.iter().enumerate() {
-        let snapshot = vault.get_all(&saved.manifest).await?;
-        let lists = lists_of(vault, saved, &snapshot).await;
-        let lists = lists.map_err(|why| format!("shard {shard}: {why}"))?;
-        let contents = SnapshotContents::of(&snapshot, &lists);
-        shards.push(contents.map_err(|e| format!("shard {shard}: {e}"))?.extent);
-    }
-    Ok(Forecast {
-        expired: retention::expired(&kept, &shards, machine.clock.wall_ms()),
-        exceeded: limits::exceeded(config, machine, manifest, &shards)?,
+pub fn forecast<'a>(
+    config: &'a Config,
+    machine: &'a Machine,
+    vault: &'a Vault<'a>,
+    manifest: &'a Manifest,
+    choices: &'a Choices,
+) -> BoxFuture<'a, Result<Forecast, String>> {
+    Box::pin(async move {
+        let kept = Retention::of_cluster(&metadata(vault, manifest, choices).await?);
+        let mut shards = Vec::new();
+        for (shard, saved) in manifest.shards.iter().enumerate() {
+            let snapshot = vault.get_all(&saved.manifest).await?;
+            let lists = lists_of(vault, saved, &snapshot).await;
+            let lists = lists.map_err(|why| format!("shard {shard}: {why}"))?;
+            let contents = SnapshotContents::of(&snapshot, &lists);
+            shards.push(contents.map_err(|e| format!("shard {shard}: {e}"))?.extent);
+        }
+        Ok(Forecast {
+            expired: retention::expired(&kept, &shards, machine.clock.wall_ms()),
+            exceeded: limits::exceeded(config, machine, manifest, &shards)?,
+        })
     })
 }
 
@@ -233,63 +236,65 @@ async fn lists_of(vault: &Vault<'_>, saved: &SavedShard, snapshot: &[u8]) -> Res
 /// # Errors
 /// The restore fails. The message tells operators what to do. In most cases, running the restore
 /// again continues where it stopped.
-pub async fn restore(
-    config: &Config,
-    machine: &Machine,
-    vault: &Vault<'_>,
-    manifest: &Manifest,
-    choices: &Choices,
-    progress: &Progress,
-) -> Result<Restored, String> {
-    check(config, machine, manifest)?;
-    progress.total.store(manifest.bytes().max(1), Ordering::Relaxed);
-    let mut state = metadata(vault, manifest, choices).await?;
-    let now_ms = machine.clock.wall_ms();
-    let extended = extend_dedup_horizon(&mut state, manifest, now_ms);
-    let is_silent = !choices.with_alerts && silence(&mut state, manifest, now_ms)?;
-    forget_backups(&mut state, now_ms)?;
-    order::resume(&mut state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
-    let restoring =
-        Restoring::begin(node_options(config, machine), &manifest.id).map_err(|e| e.to_string())?;
-    let data_dir = Path::new(&config.node.data_dir);
-    // Uploads would fill the cache, for which there may be no room. This way it holds only the last
-    // file, which fits into `SPARE_BYTES`.
-    let lake = Lake { warm: ByteSize(0), ..config.lake.clone() };
-    let store = Store::open(&lake, data_dir, machine.disk.clone(), restoring.cluster_id())?;
-    let horizon = state.settings.as_ref().map_or(0, |settings| settings.dedup_horizon_ms);
-    let lengthened = state.settings.as_ref().filter(|_| !choices.retention.is_empty());
-    let retention = lengthened.map(|settings| (settings.clone(), state.own_retention()));
-    let restorer = ShardRestorer {
-        vault,
-        restoring: &restoring,
-        store: store.as_ref(),
-        horizon,
-        retention,
-        progress,
-    };
-    let bringing: Vec<_> = (0..)
-        .zip(&manifest.shards)
-        .map(|(shard, saved)| restorer.shard(ShardId(shard), saved))
-        .collect();
-    futures::stream::iter(bringing).buffered(SHARDS_AT_ONCE).try_collect::<Vec<()>>().await?;
-    let cluster_id = restoring.cluster_id().to_owned();
-    let router = restoring.finish(state, now_ms).await.map_err(|e| e.to_string())?;
-    let status = router.status();
-    router.shutdown().await;
-    if let Some((shard, why)) =
-        status.iter().find_map(|shard| Some((shard.shard, shard.stopped.as_ref()?)))
-    {
-        return Err(format!("shard {shard} cannot be opened: {why}"));
-    }
-    let events = status.iter().map(|shard| shard.events).sum();
-    if events != manifest.events() {
-        return Err(format!(
-            "there are {events} events in {}, and {} in the backup",
-            data_dir.display(),
-            manifest.events()
-        ));
-    }
-    Ok(Restored { cluster_id, events, is_silent, horizon: extended })
+pub fn restore<'a>(
+    config: &'a Config,
+    machine: &'a Machine,
+    vault: &'a Vault<'a>,
+    manifest: &'a Manifest,
+    choices: &'a Choices,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<Restored, String>> {
+    Box::pin(async move {
+        check(config, machine, manifest)?;
+        progress.total.store(manifest.bytes().max(1), Ordering::Relaxed);
+        let mut state = metadata(vault, manifest, choices).await?;
+        let now_ms = machine.clock.wall_ms();
+        let extended = extend_dedup_horizon(&mut state, manifest, now_ms);
+        let is_silent = !choices.with_alerts && silence(&mut state, manifest, now_ms)?;
+        forget_backups(&mut state, now_ms)?;
+        order::resume(&mut state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
+        let restoring = Restoring::begin(node_options(config, machine), &manifest.id)
+            .map_err(|e| e.to_string())?;
+        let data_dir = Path::new(&config.node.data_dir);
+        // Uploads would fill the cache, for which there may be no room. This way it holds only the last
+        // file, which fits into `SPARE_BYTES`.
+        let lake = Lake { warm: ByteSize(0), ..config.lake.clone() };
+        let store = Store::open(&lake, data_dir, machine.disk.clone(), restoring.cluster_id())?;
+        let horizon = state.settings.as_ref().map_or(0, |settings| settings.dedup_horizon_ms);
+        let lengthened = state.settings.as_ref().filter(|_| !choices.retention.is_empty());
+        let retention = lengthened.map(|settings| (settings.clone(), state.own_retention()));
+        let restorer = ShardRestorer {
+            vault,
+            restoring: &restoring,
+            store: store.as_ref(),
+            horizon,
+            retention,
+            progress,
+        };
+        let bringing: Vec<_> = (0..)
+            .zip(&manifest.shards)
+            .map(|(shard, saved)| restorer.shard(ShardId(shard), saved))
+            .collect();
+        futures::stream::iter(bringing).buffered(SHARDS_AT_ONCE).try_collect::<Vec<()>>().await?;
+        let cluster_id = restoring.cluster_id().to_owned();
+        let router = restoring.finish(state, now_ms).await.map_err(|e| e.to_string())?;
+        let status = router.status();
+        router.shutdown().await;
+        if let Some((shard, why)) =
+            status.iter().find_map(|shard| Some((shard.shard, shard.stopped.as_ref()?)))
+        {
+            return Err(format!("shard {shard} cannot be opened: {why}"));
+        }
+        let events = status.iter().map(|shard| shard.events).sum();
+        if events != manifest.events() {
+            return Err(format!(
+                "there are {events} events in {}, and {} in the backup",
+                data_dir.display(),
+                manifest.events()
+            ));
+        }
+        Ok(Restored { cluster_id, events, is_silent, horizon: extended })
+    })
 }
 
 /// Extends the deduplication horizon by the age of the backup. Returns it if it changed.

@@ -37,8 +37,7 @@ async fn start() -> (Arc<Backups>, TempDir) {
     let (mut config, machine) = (Config::default(), Machine::this_one());
     config.node.data_dir = dir.path().display().to_string();
     (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
-    let router =
-        Box::pin(ShardRouter::start(node_options(&config, &machine))).await.expect("starts");
+    let router = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
     until("journey rows", async || !is_held(&router).await).await;
     let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
     (Arc::new(Backups::new(&config, router, history)), dir)

@@ -126,7 +126,7 @@ impl Node {
                 None => ShardRouter::start(options).await,
             }
         };
-        let started = tokio::time::timeout(PATIENCE, Box::pin(starting)).await;
+        let started = tokio::time::timeout(PATIENCE, starting).await;
         let router = started.expect("in time").expect("starts");
         prepare(&router);
         let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::metrics::uncounted::{Narrowing, Times, common};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
@@ -41,8 +42,10 @@ pub(super) async fn keep_surveying(router: &ShardRouter) {
 }
 
 /// Surveys the metrics that are new. If that takes long, it is done in the background instead.
-pub async fn survey_briefly(router: &ShardRouter) {
-    let _ = tokio::time::timeout(WAIT_MAX, Box::pin(survey_new(router))).await;
+pub fn survey_briefly(router: &ShardRouter) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let _ = tokio::time::timeout(WAIT_MAX, Box::pin(survey_new(router))).await;
+    })
 }
 
 /// Surveys the metrics that are new. Returns `false` if that has to be tried again.

@@ -52,7 +52,7 @@ async fn an_old_backup_keeps_what_has_expired_only_on_request() {
         let expired = told.expect("reads").expired;
         assert_eq!(expired.len(), lines, "{expired:?}");
         let progress = Progress::default();
-        Box::pin(restore(&config, &node.machine, &vault, &manifest, &choices, &progress))
+        restore(&config, &node.machine, &vault, &manifest, &choices, &progress)
             .await
             .expect("restored");
         node.restart_with(|own| *own = config).await;
