@@ -41,15 +41,15 @@ use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 pub use history::{
-    Departed, EARLY_BYTES_MIN, Early, FileKeys, FileWindow, HistoryView, KeptFile, KeyUse, Leaving,
-    LeavingFile, LeavingFiles, LeavingRow, LostWindows, NotCounted, OpenHistory, OpenPart, Opener,
-    OwnGone, PlainRow, PlainValues, Remaining, Superseded, order_of,
+    Departed, EARLY_BYTES_MIN, Early, FileKeys, FileWindow, KeptFile, KeyUse, Leaving, LeavingFile,
+    LeavingFiles, LeavingRow, LostWindows, NotCounted, OpenHistory, OpenPart, Opener, OwnGone,
+    PlainRow, PlainValues, Remaining, Superseded, order_of,
 };
 pub use save::{BlockEntry, PartitionEntry, Replaced, SavedWindows, WindowsManifest, WindowsSave};
-pub use scan::{CellMap, KeyGroups, ScanStopped, WindowRow, WindowRows, WindowView};
+pub use scan::{CellMap, KeyGroups, ScanStopped, WindowRow, WindowView};
 pub use sums::{Content, Contents, Sums, Tally};
 
-pub(crate) use scan::{ALL, slice_at};
+pub(crate) use scan::{Position, WindowRows, slice_at};
 
 use block::Block;
 pub use block::totals::{KeyClass, TOTALS_BYTES_MAX};

@@ -1,4 +1,4 @@
-//! Opens history files (windows that have left memory), and has the cluster delete old windows and
+//! Looks into history files (windows that have left memory), and has the cluster delete old windows and
 //! raw events when there is no space. Also tells whether every node supports the formats involved.
 
 use std::collections::BTreeSet;
@@ -12,7 +12,6 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::{FORMAT_COLUMNS, FORMAT_HISTORY, FORMAT_RAW, FORMAT_REPLAY};
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::pinned::PinnedWindows;
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 
@@ -20,19 +19,6 @@ use super::ShardRouter;
 use super::scatter::Leader;
 
 impl ShardRouter {
-    /// Opens the files that pinned windows need, wherever they are stored. Costs nothing if all
-    /// windows are in memory.
-    ///
-    /// # Errors
-    /// Fails if one of the files is not available.
-    pub async fn open_history(
-        &self,
-        pinned: &mut PinnedWindows,
-        timeout: Duration,
-    ) -> Result<(), Problem> {
-        self.local().open_history(self, pinned, timeout).await
-    }
-
     /// Returns the days for which a file has windows, each as its start in UTC milliseconds.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ use events::{EventsStatus, RepairStatus};
 const TICK: Duration = Duration::from_millis(500);
 /// Maximum wait for a shard.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum wait for history files.
+/// Maximum wait for one history file.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Leaves out the shards that have long been down. They cannot be read, and so would stop the

@@ -54,9 +54,9 @@ use crate::config::tables::{TABLES, TableName};
 use disk_budget::DiskBudget;
 pub(crate) use disk_budget::unshared_bytes;
 use maintenance::Maintenance;
-pub(crate) use store::InOrder;
 pub use store::StoreListing;
 use store::{Access, Classes, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
+pub(crate) use store::{FeedError, Feeder, InOrder, Unopened};
 
 /// How often to check whether there is work.
 const TICK: Duration = Duration::from_secs(1);

@@ -149,7 +149,7 @@ pub fn crowded(config: &mut Config) {
         (Keep::Forever, Keep::Forever, Keep::Forever);
 }
 
-fn roomy(config: &mut Config) {
+pub(super) fn roomy(config: &mut Config) {
     crowded(config);
     config.lake.hot = ByteSize::mib(64);
 }

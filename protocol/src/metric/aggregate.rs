@@ -29,6 +29,11 @@ pub struct Wants {
     pub quantiles: bool,
 }
 
+impl Wants {
+    pub const ALL: Self =
+        Self { values: true, last: true, users: true, sessions: true, quantiles: true };
+}
+
 /// The value of the latest event that has one. Of several in one millisecond it is the greatest,
 /// because raw events and windows have nothing else in common to decide by.
 #[derive(Clone, Copy, Debug, PartialEq)]

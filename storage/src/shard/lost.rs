@@ -3,29 +3,35 @@
 //! Late events add to both, which makes that difference the same at every log index.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::key::KeyView;
-use tallymesh_protocol::time::{Grain, HOUR_MS};
+use tallymesh_protocol::time::Grain;
 
 use super::ShardState;
 use super::keys::KeyList;
 use super::keys::names::DimensionNames;
-use super::pinned::PinnedWindows;
-use crate::windows::{KeptFile, LostWindows, Opener, ScanStopped};
+use super::pinned::{ExtraKeys, PinnedWindows};
+use crate::windows::{KeptFile, LostWindows, WindowRow};
 
 /// The windows of one hour or day, by their encoded keys.
 pub type ByKey = BTreeMap<Vec<u8>, Accumulator>;
 
 /// What is left of one hour or day, at one log index.
 pub struct Remains {
+    /// The windows to pass to [`Missing::add`].
+    pub finer: PinnedWindows,
+    /// The windows to pass to [`Missing::subtract`] after that.
+    pub own: PinnedWindows,
+    pub missing: Missing,
+}
+
+/// Works out the windows of the lost files, as far as the finer grain still has them.
+pub struct Missing {
     tenant: String,
     keys: KeyList,
-    /// By hour, so that only one is decoded at a time.
-    finer: Vec<PinnedWindows>,
-    own: PinnedWindows,
+    windows: ByKey,
 }
 
 impl ShardState {
@@ -51,49 +57,37 @@ impl ShardState {
         let is_left_out = |kept: &KeptFile| {
             kept.file.tenant != *tenant || lost.iter().any(|file| file.name == kept.file.name)
         };
-        let pin = |of, from_ms, length_ms| {
-            self.pin_stretch(of, from_ms, from_ms + length_ms).without_files(&is_left_out)
-        };
-        let hours = (start_ms..start_ms + grain.ms()).step_by(HOUR_MS as usize);
-        Some(Remains {
-            tenant: tenant.clone(),
-            keys: self.keys.copy(),
-            finer: hours.map(|hour_ms| pin(finer, hour_ms, HOUR_MS)).collect(),
-            own: pin(*grain, start_ms, grain.ms()),
-        })
+        let to_ms = start_ms + grain.ms();
+        let pin = |of| self.pin_stretch(of, start_ms, to_ms).without_files(&is_left_out);
+        let missing =
+            Missing { tenant: tenant.clone(), keys: self.keys.copy(), windows: ByKey::new() };
+        Some(Remains { finer: pin(finer), own: pin(*grain), missing })
     }
 }
 
-impl Remains {
-    /// Opens the history files that are needed, and returns those that `open` does not have.
-    pub fn open_history(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {
-        let all = self.finer.iter_mut().chain([&mut self.own]);
-        all.flat_map(|pinned| pinned.open_history(open)).collect()
+impl Missing {
+    /// Adds a window of the finer grain.
+    pub fn add(&mut self, window: WindowRow, extra: &ExtraKeys) {
+        if let Some(key) = self.key_of(&window, extra) {
+            self.windows.entry(key).or_default().merge(&window.values);
+        }
     }
 
-    /// Returns the windows of the lost files, as far as the finer grain still has them.
-    ///
-    /// # Errors
-    /// A file was not opened, or cannot be read.
-    pub fn missing(self) -> Result<ByKey, ScanStopped> {
-        let Self { tenant, keys, finer, own } = self;
-        let add = |mut all: ByKey, pinned: PinnedWindows| {
-            let (rows, extra) = pinned.read()?;
-            for row in rows {
-                let key = extra.get(row.key).map(|(key, _)| key).or_else(|| keys.get(row.key));
-                let is_own =
-                    |key: &&[u8]| KeyView::parse(key).is_some_and(|of| of.tenant == tenant);
-                if let Some(key) = key.filter(is_own) {
-                    all.entry(key.to_vec()).or_default().merge(&row.values);
-                }
-            }
-            Ok::<_, ScanStopped>(all)
-        };
-        let mut missing = finer.into_iter().try_fold(ByKey::new(), add)?;
-        for (key, part) in add(ByKey::new(), own)? {
-            let rest = missing.remove(&key).and_then(|whole| whole.without(&part));
-            missing.extend(rest.map(|rest| (key, rest)));
-        }
-        Ok(missing)
+    /// Subtracts what is not lost of a window.
+    pub fn subtract(&mut self, window: WindowRow, extra: &ExtraKeys) {
+        let Some(key) = self.key_of(&window, extra) else { return };
+        let rest = self.windows.remove(&key).and_then(|whole| whole.without(&window.values));
+        self.windows.extend(rest.map(|rest| (key, rest)));
+    }
+
+    pub fn into_windows(self) -> ByKey {
+        self.windows
+    }
+
+    /// The encoded key of a window, unless it is another tenant's.
+    fn key_of(&self, window: &WindowRow, extra: &ExtraKeys) -> Option<Vec<u8>> {
+        let key =
+            extra.get(window.key).map(|(key, _)| key).or_else(|| self.keys.get(window.key))?;
+        KeyView::parse(key).filter(|of| of.tenant == self.tenant).map(|_| key.to_vec())
     }
 }

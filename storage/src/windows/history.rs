@@ -41,7 +41,7 @@ pub use lost::LostWindows;
 pub use own_retention::OwnGone;
 pub use remaining::Remaining;
 pub use superseded::{NotCounted, Superseded};
-pub use view::{FileWindow, HistoryView, OpenHistory, OpenPart, Opener};
+pub use view::{FileWindow, OpenHistory, OpenPart, Opener};
 
 use self::list::FileList;
 use super::block::Block;

@@ -19,7 +19,8 @@ use tallymesh_protocol::weight::WEIGHT_ONE;
 pub use cells::CellMap;
 use groups::ClassGroups;
 pub use groups::KeyGroups;
-pub use rows::{WindowRow, WindowRows};
+pub use rows::WindowRow;
+pub(crate) use rows::{Position, WindowRows};
 
 use super::block::Block;
 use super::block::add::add_window;
@@ -32,9 +33,6 @@ const NO_GROUP: u32 = u32::MAX;
 /// Maximum number of open rows that are always read one by one. If more than this, and more than a
 /// quarter of the hour's rows, are missing from its cached block, the block is rebuilt.
 const LOOSE_ROWS_MAX: usize = 256;
-/// Requests every aggregate of a window.
-pub(crate) const ALL: Wants =
-    Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScanStopped {

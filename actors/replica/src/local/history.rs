@@ -3,7 +3,7 @@
 
 pub(super) mod rounds;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,6 @@ use tallymesh_protocol::history::HistoryEntry;
 use tallymesh_protocol::query::gap;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::raw::OpenRaw;
-use tallymesh_storage::shard::pinned::PinnedWindows;
 use tallymesh_storage::windows::{KeptFile, OpenHistory, ScanStopped};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -265,52 +264,6 @@ impl LocalShards {
         Ok(SearchFiles { fetched, _room: Some(room) })
     }
 
-    /// Fetches files of windows for a reader that needs all of them.
-    ///
-    /// # Errors
-    /// Why one of them is not available before the deadline.
-    async fn fetch_history(
-        &self,
-        others: &dyn OtherCopies,
-        missing: &[Arc<KeptFile>],
-        timeout: Duration,
-    ) -> Result<HashMap<String, Arc<dyn OpenHistory>>, Problem> {
-        let reader = self.reader()?;
-        let fetch = |kept| async move {
-            let open =
-                reader.fetch(others, kept).await.map_err(|unread| range_unread(&unread.why))?;
-            Ok((kept.file.name.clone(), open))
-        };
-        let fetches = missing.iter().map(|kept| &**kept).map(fetch).collect();
-        fetch_all(fetches, Instant::now() + timeout).await
-    }
-
-    /// Opens the files that pinned windows need, fetching them if necessary. Costs nothing if all
-    /// windows are in memory.
-    ///
-    /// # Errors
-    /// Fails if one of the files is not available.
-    pub async fn open_history(
-        &self,
-        others: &dyn OtherCopies,
-        pinned: &mut PinnedWindows,
-        timeout: Duration,
-    ) -> Result<(), Problem> {
-        // Keyed by name to remove duplicates, because many windows may need the same file.
-        let needed: BTreeMap<String, Arc<KeptFile>> = pinned
-            .open_history(&|kept| self.open_kept(kept))
-            .into_iter()
-            .map(|kept| (kept.file.name.clone(), kept))
-            .collect();
-        if needed.is_empty() {
-            return Ok(());
-        }
-        let needed: Vec<Arc<KeptFile>> = needed.into_values().collect();
-        let fetched = self.fetch_history(others, &needed, timeout).await?;
-        pinned.open_history(&|kept| fetched.get(&kept.file.name).cloned());
-        Ok(())
-    }
-
     /// Returns the start of each day for which a file has windows, in UTC milliseconds.
     ///
     /// # Errors
@@ -321,15 +274,15 @@ impl LocalShards {
         kept: &Arc<KeptFile>,
         timeout: Duration,
     ) -> Result<BTreeSet<i64>, Problem> {
-        let fetched = self.fetch_history(others, std::slice::from_ref(kept), timeout).await?;
+        let fetched = tokio::time::timeout(timeout, self.reader()?.fetch(others, kept)).await;
+        let open =
+            fetched.map_err(|_| store_timed_out())?.map_err(|unread| range_unread(&unread.why))?;
         let read = self.options().blocking.run(move || {
             let mut days = BTreeSet::new();
-            for open in fetched.values() {
-                open.read(i64::MIN..i64::MAX, Wants::default(), &|_| true, &mut |row| {
-                    days.insert(Grain::Day.floor(row.start_ms));
-                    Ok(())
-                })?;
-            }
+            open.read(i64::MIN..i64::MAX, Wants::default(), &|_| true, &mut |row| {
+                days.insert(Grain::Day.floor(row.start_ms));
+                Ok(())
+            })?;
             Ok::<_, ScanStopped>(days)
         });
         read.await

@@ -16,6 +16,7 @@ use tallymesh_storage::shard::ShardState;
 use super::Export;
 use super::count::{Counted, Days, Names, count, times};
 use super::read::{look, whole_from_ms};
+use crate::lake::Feeder;
 
 /// After this many differing hours, over all metrics, the comparison pauses. It continues later
 /// with the same day.
@@ -128,7 +129,7 @@ impl Export {
             ours.push((names, days));
         }
         let all: BTreeSet<i64> = ours.iter().flat_map(|(_, days)| days).copied().collect();
-        let mut differing = Vec::new();
+        let (mut differing, mut feeder) = (Vec::new(), self.feeder());
         for day_ms in all {
             let day = Stretch {
                 from_ms: day_ms.max(within.start),
@@ -144,12 +145,13 @@ impl Export {
             let mut odd: Vec<DifferingShard<'_>> = Vec::new();
             for (names, _) in ours.iter().filter(|(_, days)| days.contains(&day_ms)) {
                 let counted = count(
-                    &self.router,
+                    &mut feeder,
                     names.shard,
                     Some(&names.keys),
                     day,
                     Wants::default(),
-                    by_metric,
+                    ByMetric::new(),
+                    add_by_metric,
                 )
                 .await;
                 let (index, sums) = match counted {
@@ -169,7 +171,7 @@ impl Export {
                 }
             }
             if !odd.is_empty() {
-                self.narrow(day, &odd, &mut differing).await?;
+                self.narrow(&mut feeder, day, &odd, &mut differing).await?;
             }
         }
         Ok((differing, None))
@@ -178,6 +180,7 @@ impl Export {
     /// Finds the hours and metrics that differ on a day.
     async fn narrow(
         &self,
+        feeder: &mut Feeder,
         day: Stretch,
         odd: &[DifferingShard<'_>],
         differing: &mut Vec<Differing>,
@@ -237,7 +240,7 @@ impl Export {
                     }
                 }
                 if let Some(theirs) = theirs {
-                    self.withdraw(names, hour, theirs).await?;
+                    self.withdraw(feeder, names, hour, theirs).await?;
                 }
                 for (name, theirs) in theirs.into_iter().flatten() {
                     let metric =
@@ -245,7 +248,7 @@ impl Export {
                     let here =
                         u32::try_from(metric).ok().and_then(|metric| sums.get(&(hour_ms, metric)));
                     if theirs.windows > here.map_or(0, |here| here.windows) {
-                        self.withdraw_replaced(names, hour, name, *index).await?;
+                        self.withdraw_replaced(feeder, names, hour, name, *index).await?;
                     }
                 }
             }
@@ -258,6 +261,7 @@ impl Export {
     /// metric is checked separately; see [`Self::withdraw_replaced`].
     async fn withdraw(
         &self,
+        feeder: &mut Feeder,
         names: &Names,
         stretch: Stretch,
         there: &BTreeMap<MetricName, Sums>,
@@ -270,13 +274,14 @@ impl Export {
         let old = replicas
             .on_first(|one| compare::written_before(one, stretch, shard, None, version(epoch, 0)))
             .await?;
-        self.withdraw_missing(names, stretch, old).await
+        self.withdraw_missing(feeder, names, stretch, old).await
     }
 
     /// Marks as deleted the windows of a metric that a replay has replaced, up to log entry
     /// `index`.
     async fn withdraw_replaced(
         &self,
+        feeder: &mut Feeder,
         names: &Names,
         stretch: Stretch,
         metric: &MetricName,
@@ -290,7 +295,7 @@ impl Export {
         let old = replicas
             .on_first(|one| compare::written_before(one, stretch, shard, Some(metric), newer))
             .await?;
-        self.withdraw_missing(names, stretch, old).await
+        self.withdraw_missing(feeder, names, stretch, old).await
     }
 
     /// Whether the windows are missing from the shard because the metric's retention has expired
@@ -309,6 +314,7 @@ impl Export {
     /// Marks windows as deleted in ClickHouse if the shard does not have them.
     async fn withdraw_missing(
         &self,
+        feeder: &mut Feeder,
         names: &Names,
         stretch: Stretch,
         old: BTreeSet<(i64, u64)>,
@@ -317,17 +323,16 @@ impl Export {
             return Ok(());
         }
         let (shard, epoch) = (names.shard, self.epoch());
-        let keys = |windows: &mut dyn Iterator<Item = Counted>| {
-            windows.map(|window| (window.start_ms, window.row_key)).collect()
+        let remove = |gone: &mut BTreeSet<_>, window: Counted| {
+            gone.remove(&(window.start_ms, window.row_key));
         };
-        let (index, ours): (u64, BTreeSet<(i64, u64)>) =
-            count(&self.router, shard, None, stretch, Wants::default(), keys)
-                .await
-                .map_err(|_| unread(shard))?;
+        let (index, gone) = count(feeder, shard, None, stretch, Wants::default(), old, remove)
+            .await
+            .map_err(|_| unread(shard))?;
         // A file may have been given up since the comparison began.
         let lost = look(&self.router, shard, |state| state.lost_windows().clone()).await;
         lost.filter(|lost| *lost == names.lost).ok_or_else(|| unread(shard))?;
-        let gone: Vec<(i64, u64)> = old.difference(&ours).copied().collect();
+        let gone = Vec::from_iter(gone);
         let place = self.spreads().place_of(shard.0, stretch.from_ms);
         let (replicas, version) = (self.prepare().await?, version(epoch, index));
         replicas
@@ -338,14 +343,9 @@ impl Export {
     }
 }
 
-fn by_metric(windows: &mut dyn Iterator<Item = Counted>) -> ByMetric {
-    let mut sums = ByMetric::new();
-    for window in windows {
-        sums.entry((Grain::Hour.floor(window.start_ms), window.metric))
-            .or_default()
-            .add(window.row_key, window.events);
-    }
-    sums
+fn add_by_metric(sums: &mut ByMetric, window: Counted) {
+    let of_hour = sums.entry((Grain::Hour.floor(window.start_ms), window.metric)).or_default();
+    of_hour.add(window.row_key, window.events);
 }
 
 fn total<'a>(sums: impl IntoIterator<Item = &'a Sums>) -> Sums {

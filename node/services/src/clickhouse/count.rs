@@ -13,11 +13,12 @@ use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::hash::{ShardId, key_hash};
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::pinned::RowKeys;
-use tallymesh_storage::windows::{Departed, LostWindows};
+use tallymesh_storage::shard::pinned::{ExtraKeys, RowKeys};
+use tallymesh_storage::windows::{Departed, LostWindows, WindowRow};
 
 use super::HISTORY_TIMEOUT;
-use super::read::{Expired, look, undecodable};
+use super::read::{Expired, look};
+use crate::lake::Feeder;
 
 /// Keys and metric names of a shard. Metrics are only ever added.
 pub struct Names {
@@ -57,17 +58,18 @@ pub struct Counted {
 pub const CONTENT: Wants =
     Wants { values: true, last: false, users: true, sessions: false, quantiles: false };
 
-/// Passes the windows of a time range that ClickHouse can represent to `gather`. Returns the log
-/// index that they reflect. Fails if the shard does not answer, or a file cannot be read. Keys
+/// Adds the windows of a time range that ClickHouse can represent to `all`, and returns it with the
+/// log index that they reflect. Fails if the shard does not answer, or a file cannot be read. Keys
 /// that are not in `known` are left out, as they will be exported as changes. Besides the number of
 /// events, only the requested values are read.
 pub async fn count<T: Send + 'static>(
-    router: &ShardRouter,
+    feeder: &mut Feeder,
     shard: ShardId,
     known: Option<&Mutex<Arc<RowKeys>>>,
     stretch: Stretch,
     wants: Wants,
-    gather: impl FnOnce(&mut dyn Iterator<Item = Counted>) -> T + Send + 'static,
+    all: T,
+    mut add: impl FnMut(&mut T, Counted) + Send + 'static,
 ) -> Result<(u64, T), String> {
     let Stretch { grain, from_ms, to_ms } = stretch;
     let older: Option<Arc<RowKeys>> = known.map(|known| known.lock().clone());
@@ -79,37 +81,23 @@ pub async fn count<T: Send + 'static>(
         (state.pin_stretch(grain, from_ms, to_ms), newer)
     };
     let silent = || format!("shard {shard} does not answer");
-    let (mut pinned, newer) = look(router, shard, pin).await.ok_or_else(silent)?;
+    let (pinned, newer) = look(feeder.router(), shard, pin).await.ok_or_else(silent)?;
     let keys = newer.map(Arc::new).or(older).ok_or_else(silent)?;
     if let Some(known) = known {
         *known.lock() = keys.clone();
     }
-    router.open_history(&mut pinned, HISTORY_TIMEOUT).await.map_err(|problem| problem.detail)?;
     let index = pinned.applied_index();
-    let read = tokio::task::spawn_blocking(move || {
-        let (windows, extra) = pinned.read_only(wants).ok()?;
-        let mut counted =
-            windows.filter(|window| date_time(window.start_ms).is_some()).filter_map(|window| {
-                let known = keys.keys.get(window.key as usize).copied();
-                let (row_key, metric) = known.or_else(|| {
-                    extra.get(window.key).map(|(key, metric)| (key_hash(key) as u64, metric))
-                })?;
-                let content = if wants == Wants::default() {
-                    Content::default()
-                } else {
-                    Content::of(&window.values)
-                };
-                Some(Counted {
-                    metric,
-                    row_key,
-                    start_ms: window.start_ms,
-                    events: window.values.count,
-                    content,
-                })
-            });
-        Some(gather(&mut counted))
-    });
-    Ok((index, read.await.ok().flatten().ok_or_else(|| undecodable(shard))?))
+    let add_row = move |all: &mut T, window: WindowRow, extra: &ExtraKeys| {
+        let WindowRow { key, start_ms, values } = window;
+        let of_files = || extra.get(key).map(|(key, metric)| (key_hash(key) as u64, metric));
+        let known = keys.keys.get(key as usize).copied().or_else(of_files);
+        let (Some((row_key, metric)), Some(_)) = (known, date_time(start_ms)) else { return };
+        let content =
+            if wants == Wants::default() { Content::default() } else { Content::of(&values) };
+        add(all, Counted { metric, row_key, start_ms, events: values.count, content });
+    };
+    let all = feeder.fold(pinned, wants, all, add_row).await.map_err(|error| error.to_string())?;
+    Ok((index, all))
 }
 
 /// Days (their start, UTC milliseconds) for which a shard has windows of a grain.
@@ -177,6 +165,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::config::units::ByteSize;
+    use crate::lake::History;
     use crate::node::machine::{Machine, node_options};
 
     #[tokio::test(flavor = "multi_thread")]
@@ -184,14 +173,18 @@ mod tests {
         let (dir, mut config) = (tempfile::tempdir().unwrap(), Config::default());
         config.node.data_dir = dir.path().display().to_string();
         (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
-        let options = node_options(&config, &Machine::this_one());
-        let router = Box::pin(ShardRouter::start(options)).await.expect("starts");
+        let machine = Machine::this_one();
+        let router = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
+        let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
+        let mut feeder = Feeder::new(&history, &router, HISTORY_TIMEOUT);
         router.capture_shard(ShardId(0), HISTORY_TIMEOUT).await.expect("has a leader");
         let known = Mutex::new(Arc::new(RowKeys { changes: u64::MAX, keys: Vec::new() }));
         for (from_ms, is_kept) in [(0, false), (DAY_MS, true)] {
             let before = known.lock().clone();
             let day = Stretch { grain: Grain::Day, from_ms, to_ms: from_ms + DAY_MS };
-            count(&router, ShardId(0), Some(&known), day, CONTENT, |_| ()).await.unwrap();
+            count(&mut feeder, ShardId(0), Some(&known), day, CONTENT, (), |(), _| ())
+                .await
+                .unwrap();
             let after = known.lock().clone();
             assert_eq!(Arc::ptr_eq(&before, &after), is_kept);
         }

@@ -1,17 +1,18 @@
-//! Opens the history files that one batch of rollups needs, and remembers those that fail.
+//! Reads the history files that one batch of rollups needs, and remembers those that fail.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
+use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::time::Grain;
 use tallymesh_replica::local::HistoryReader;
-use tallymesh_storage::shard::pinned::PinnedWindows;
-use tokio::time::{Instant, timeout};
+use tallymesh_storage::shard::pinned::{PinnedWindows, WindowReader};
+use tallymesh_storage::windows::KeptFile;
 
 use super::{Export, HISTORY_TIMEOUT};
+use crate::lake::{FeedError, Feeder, Unopened};
 
 /// Once a batch has waited this long in vain, it makes do with the files on this machine. Its other
 /// windows, and all later batches, are waiting too.
@@ -31,8 +32,18 @@ impl Unreadable {
     }
 }
 
-#[derive(Default)]
-pub struct BatchFiles {
+/// Why windows cannot be read. Incomplete ones are never sent to ClickHouse.
+pub enum ReadError {
+    /// The shard does not respond, another node leads it, or this node lacks its metrics.
+    NoAnswer,
+    Unopened(Vec<Unreadable>),
+    /// A file is damaged, or the files are too large to be read as one page.
+    Undecodable,
+}
+
+pub struct BatchFiles<'a> {
+    export: &'a Export,
+    feeder: Feeder,
     /// Why files could not be opened, by name.
     failed: HashMap<String, Arc<str>>,
     wasted: Duration,
@@ -40,36 +51,66 @@ pub struct BatchFiles {
     given_up: Option<Arc<str>>,
 }
 
-impl BatchFiles {
-    /// Opens the files that these windows need, and returns those that cannot be opened.
-    pub async fn open(&mut self, export: &Export, windows: &mut PinnedWindows) -> Vec<Unreadable> {
-        let missing = windows.open_history(&|kept| export.history.open_kept(kept));
-        let missing = missing.into_iter().map(|kept| (kept.file.name.clone(), kept));
-        let missing = BTreeMap::from_iter(missing);
-        let untried = missing.values().filter(|kept| !self.failed.contains_key(&kept.file.name));
-        let mut fetched =
-            export.history.windows_in_order(&export.router, untried.cloned().collect());
-        let mut open = HashMap::new();
-        while self.given_up.is_none() {
-            let began = Instant::now();
-            match timeout(HISTORY_TIMEOUT, fetched.next()).await {
-                Ok(None) => break,
-                Ok(Some((kept, Ok(file)))) => drop(open.insert(kept.file.name.clone(), file)),
-                Ok(Some((kept, Err(unread)))) => {
-                    let why = Arc::<str>::from(unread.why);
-                    self.wasted += began.elapsed();
-                    self.given_up = (self.wasted >= WASTED_MAX).then(|| why.clone());
-                    self.failed.insert(kept.file.name.clone(), why);
-                }
-                Err(_) => self.given_up = Some("the history store does not answer in time".into()),
+impl<'a> BatchFiles<'a> {
+    pub fn new(export: &'a Export) -> Self {
+        let feeder = export.feeder();
+        Self { export, feeder, failed: HashMap::new(), wasted: Duration::ZERO, given_up: None }
+    }
+
+    /// Begins to read pinned windows, unless one of their files is known to fail.
+    pub async fn begin(&mut self, pinned: PinnedWindows) -> Result<WindowReader, ReadError> {
+        let reader =
+            Feeder::reader(pinned, Wants::ALL).await.map_err(|_| ReadError::Undecodable)?;
+        let known = self.unreadable(&Vec::from_iter(reader.files().cloned()));
+        if known.is_empty() { self.feed(reader).await } else { Err(ReadError::Unopened(known)) }
+    }
+
+    /// Has the reader decode the files of its current pass.
+    pub async fn feed(&mut self, reader: WindowReader) -> Result<WindowReader, ReadError> {
+        let files = Vec::from_iter(reader.files().cloned());
+        let first = match self.feeder.feed(reader).await {
+            Ok(reader) => return Ok(reader),
+            Err(FeedError::Undecodable) => return Err(ReadError::Undecodable),
+            Err(FeedError::Unopened(first)) => first,
+        };
+        // The later files are tried too, or the page would be pinned again for each that fails.
+        let later = files.iter().skip_while(|kept| kept.file != first.kept.file).skip(1);
+        let later = Vec::from_iter(later.filter(|kept| !self.feeder.has(kept)).cloned());
+        self.note(first);
+        for (at, kept) in later.iter().enumerate() {
+            if self.given_up.is_none()
+                && let Err(unopened) = self.feeder.fetch(kept, &later[at + 1..]).await
+            {
+                self.note(unopened);
             }
         }
-        windows.open_history(&|kept| open.get(&kept.file.name).cloned());
-        let unopened = missing.iter().filter(|(name, _)| !open.contains_key(*name));
-        let unreadable = unopened.map(|(name, kept)| {
-            let why = self.failed.get(name).or(self.given_up.as_ref());
-            Unreadable { file: kept.file.clone(), why: why.cloned().unwrap_or_default() }
+        Err(ReadError::Unopened(self.unreadable(&files)))
+    }
+
+    fn note(&mut self, Unopened { kept, why, waited }: Unopened) {
+        let why = Arc::<str>::from(why);
+        self.wasted += waited;
+        self.given_up = (self.wasted >= WASTED_MAX).then(|| why.clone());
+        self.failed.insert(kept.file.name.clone(), why);
+    }
+
+    /// Those of these files that have failed, or that will not be fetched.
+    fn unreadable(&self, files: &[Arc<KeptFile>]) -> Vec<Unreadable> {
+        let is_here = |kept: &KeptFile| {
+            self.feeder.has(kept) || self.export.history.open_kept(kept).is_some()
+        };
+        let unreadable = files.iter().filter_map(|kept| {
+            let given_up = || self.given_up.as_ref().filter(|_| !is_here(kept));
+            let why = self.failed.get(&kept.file.name).or_else(given_up)?;
+            Some(Unreadable { file: kept.file.clone(), why: why.clone() })
         });
         unreadable.collect()
+    }
+}
+
+impl Export {
+    /// Returns the files of a new job.
+    pub(super) fn feeder(&self) -> Feeder {
+        Feeder::new(&self.history, &self.router, HISTORY_TIMEOUT)
     }
 }

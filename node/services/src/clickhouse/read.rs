@@ -15,20 +15,16 @@ use tallymesh_protocol::retention::Retention;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::pinned::{ExtraKeys, PinnedKeys, PinnedWindows, WindowsOf};
-use tallymesh_storage::windows::{LostWindows, OwnGone, WindowRow};
+use tallymesh_storage::shard::pinned::{PinnedKeys, PinnedWindows, WindowReader, WindowsOf};
+use tallymesh_storage::windows::{LostWindows, OwnGone};
 use tokio::time::Instant;
 
-use super::files::{BatchFiles, Unreadable};
+use super::files::{BatchFiles, ReadError};
 use super::{Export, SHARD_TIMEOUT};
 
-/// Limit for the windows of one grain that are decoded from history files at a time, in bytes.
-const DECODED_BYTES_MAX: usize = 32 << 20;
-/// Size of the history files of one grain that are open at once, in bytes, unless a single day
-/// has more.
+/// Size of the history files of one grain that a page reads, in bytes, unless a single day has more.
+/// This bounds the removed keys that the page collects, and what a failure makes it read again.
 const FILES_BYTES_MAX: u64 = 64 << 20;
-
-type Windows = Box<dyn Iterator<Item = WindowRow> + Send>;
 
 /// Runs a function on the shard's state and returns its result. `None` if another node leads the
 /// shard, or the shard does not respond.
@@ -55,11 +51,6 @@ pub fn changes(state: &ShardState, since: u64) -> Changes {
         closed_ms: changes.watermark_ms,
         hours: hours.collect(),
     }
-}
-
-/// Explains why windows could not be read from files that were open.
-pub fn undecodable(shard: ShardId) -> String {
-    format!("windows of shard {shard} cannot be decoded; the node's log says why")
 }
 
 /// Event time from which the windows of a grain are complete for some metric, UTC milliseconds.
@@ -158,18 +149,16 @@ struct GrainWindows {
     /// Windows before this time are incomplete on the shard. ClickHouse may still have complete
     /// ones.
     whole_from_ms: i64,
-    /// Keys that the shard has removed from memory but that its files still use.
-    extra: ExtraKeys,
-    windows: Windows,
+    windows: WindowReader,
 }
 
-/// Why windows cannot be read. Incomplete ones are never sent to ClickHouse.
-pub enum ReadError {
-    /// The shard does not respond, another node leads it, or this node lacks its metrics.
-    NoAnswer,
-    Unopened(Vec<Unreadable>),
-    /// A file is damaged, or the files or their windows need too much memory together.
-    Undecodable,
+/// Why [`RollupReader::append_rows`] has stopped.
+pub enum Appended {
+    All,
+    /// The bodies have reached their size.
+    Enough,
+    /// The next rows need [`RollupReader::read_files`].
+    UpToFiles,
 }
 
 impl RollupReader {
@@ -178,7 +167,7 @@ impl RollupReader {
         export: &Export,
         shard: ShardId,
         wanted: &[Wanted],
-        files: &mut BatchFiles,
+        files: &mut BatchFiles<'_>,
     ) -> Result<Self, ReadError> {
         let now_ms = export.clock.wall_ms();
         let (wanted, grains) = (wanted.to_vec(), export.grains.clone());
@@ -207,24 +196,11 @@ impl RollupReader {
         export.router.know_definitions_of(shard).await.map_err(|_| ReadError::NoAnswer)?;
         let agreed = export.router.agreed();
         let mut grains = Vec::with_capacity(pinned.len());
-        for (grain, mut windows) in pinned {
-            let unreadable = files.open(export, &mut windows).await;
-            if !unreadable.is_empty() {
-                return Err(ReadError::Unopened(unreadable));
-            }
-            // This may read files.
-            let read = move || {
-                windows
-                    .limited_to(DECODED_BYTES_MAX)
-                    .read()
-                    .map(|(windows, extra)| (Box::new(windows) as Windows, extra))
-            };
-            let Ok(Ok((windows, extra))) = tokio::task::spawn_blocking(read).await else {
-                return Err(ReadError::Undecodable);
-            };
+        for (grain, pinned) in pinned {
+            let windows = files.begin(pinned).await?;
             let whole_from_ms = whole_from_ms(&agreed, grain, now_ms)
                 .max(expired.before_ms[grain as usize].unwrap_or(i64::MIN));
-            grains.push(GrainWindows { grain, whole_from_ms, extra, windows });
+            grains.push(GrainWindows { grain, whole_from_ms, windows });
         }
         Ok(Self {
             shard,
@@ -243,19 +219,28 @@ impl RollupReader {
         })
     }
 
-    /// Appends rows until the bodies reach `bytes_max`. Returns whether all rows have been
-    /// appended.
-    pub fn append_rows(&mut self, bodies: &mut Bodies, bytes_max: usize) -> bool {
+    /// Reads the files that the next rows need.
+    pub async fn read_files(mut self, files: &mut BatchFiles<'_>) -> Result<Self, ReadError> {
+        if let Some(of_grain) = self.grains.pop() {
+            let windows = files.feed(of_grain.windows).await?;
+            self.grains.push(GrainWindows { windows, ..of_grain });
+        }
+        Ok(self)
+    }
+
+    /// Appends rows until the bodies reach `bytes_max`.
+    pub fn append_rows(&mut self, bodies: &mut Bodies, bytes_max: usize) -> Appended {
         let mut bytes: usize = bodies.values().map(Vec::len).sum();
-        while let Some(GrainWindows { grain, whole_from_ms, extra, windows }) =
-            self.grains.last_mut()
-        {
-            let Some(window) = windows.next() else {
+        while let Some(GrainWindows { grain, whole_from_ms, windows }) = self.grains.last_mut() {
+            let Some(window) = windows.next_window() else {
+                if !windows.is_finished() {
+                    return Appended::UpToFiles;
+                }
                 self.grains.pop();
                 continue;
             };
-            let key =
-                self.keys.get(window.key).or_else(|| KeyView::parse(extra.get(window.key)?.0));
+            let of_files = || KeyView::parse(windows.extra_keys().get(window.key)?.0);
+            let key = self.keys.get(window.key).or_else(of_files);
             let (Some(key), Some(time)) = (key, date_time(window.start_ms)) else { continue };
             let start = window.start_ms..window.start_ms + 1;
             if window.start_ms < *whole_from_ms || self.lost.of(key.tenant).touch(*grain, start) {
@@ -296,10 +281,10 @@ impl RollupReader {
             bytes += body.len() - before;
             self.rows += 1;
             if bytes >= bytes_max {
-                return false;
+                return Appended::Enough;
             }
         }
-        true
+        Appended::All
     }
 
     /// Version of all rows.

@@ -11,8 +11,9 @@ use tallymesh_protocol::hash::ShardId;
 use tokio::sync::mpsc;
 
 use super::Export;
-use super::files::BatchFiles;
-use super::read::{Bodies, ReadError, RollupReader, undecodable};
+use super::files::{BatchFiles, ReadError};
+use super::read::{Appended, Bodies, RollupReader};
+use crate::lake::FeedError;
 
 /// How many hours, over all metrics, to pin at once. The shard is blocked meanwhile.
 const PAGE_HOURS: usize = 256;
@@ -52,36 +53,41 @@ impl Export {
         requested: Vec<(ShardId, Vec<Wanted>)>,
         send: mpsc::Sender<InsertBatch>,
     ) -> Result<LeftOut, Failure> {
-        let (mut left_out, mut files) = (LeftOut::default(), BatchFiles::default());
+        let (mut left_out, mut files) = (LeftOut::default(), BatchFiles::new(self));
         let mut batch = InsertBatch::default();
         for (shard, wanted) in requested {
             let mut pages = Vec::from_iter(wanted.chunks(PAGE_HOURS).rev().map(<[_]>::to_vec));
             while let Some(page) = pages.pop().filter(|_| !left_out.shards.contains(&shard)) {
-                let mut reader = match RollupReader::begin(self, shard, &page, &mut files).await {
-                    Ok(reader) => reader,
-                    Err(error) => {
-                        pages.extend(narrow(shard, page, error, &mut left_out));
-                        continue;
-                    }
-                };
+                let mut next = RollupReader::begin(self, shard, &page, &mut files).await;
                 loop {
+                    let mut reader = match next {
+                        Ok(reader) => reader,
+                        Err(error) => {
+                            pages.extend(narrow(shard, page, error, &mut left_out));
+                            break;
+                        }
+                    };
                     batch.written.insert(shard, reader.version());
                     let read = tokio::task::spawn_blocking(move || {
-                        let is_done = reader.append_rows(&mut batch.bodies, INSERT_BYTES);
-                        (reader, batch, is_done)
+                        let appended = reader.append_rows(&mut batch.bodies, INSERT_BYTES);
+                        (reader, batch, appended)
                     });
-                    let is_done;
-                    (reader, batch, is_done) = read.await.map_err(|e| Failure {
+                    let appended;
+                    (reader, batch, appended) = read.await.map_err(|e| Failure {
                         passes: true,
                         code: None,
                         text: format!("reading shard {shard} was aborted: {e}"),
                     })?;
                     self.rows.add(reader.take_rows());
-                    if is_done {
-                        break;
-                    }
-                    // After a failed insert the receiver is gone, and this function is cancelled.
-                    let _ = send.send(std::mem::take(&mut batch)).await;
+                    next = match appended {
+                        Appended::All => break,
+                        Appended::UpToFiles => reader.read_files(&mut files).await,
+                        Appended::Enough => {
+                            // After a failed insert the receiver is gone, and this is cancelled.
+                            let _ = send.send(std::mem::take(&mut batch)).await;
+                            Ok(reader)
+                        }
+                    };
                 }
             }
         }
@@ -136,7 +142,8 @@ fn narrow(
         [] => Vec::new(),
         rest if rest.len() < hours => vec![page],
         [only] => {
-            left_out.unreadable.insert((shard, only.hour), undecodable(shard).into());
+            let why = format!("shard {shard}: {}", FeedError::Undecodable);
+            left_out.unreadable.insert((shard, only.hour), why.into());
             Vec::new()
         }
         // Halving finds a size that fits, or the hours that cannot be decoded.

@@ -145,7 +145,7 @@ impl History {
     /// # Errors
     /// The store or the shard did not answer. The repair may still take effect, and can be repeated.
     pub async fn repair(
-        &self,
+        self: &Arc<Self>,
         router: &ShardRouter,
         by: &Author,
         path: &str,

@@ -35,7 +35,7 @@ pub use client::Store;
 pub(super) use failures::Failures;
 pub(super) use peers::StorePeers;
 pub(super) use presence::Presence;
-pub(crate) use read_ahead::InOrder;
+pub(crate) use read_ahead::{FeedError, Feeder, InOrder, Unopened};
 pub(super) use refusals::Refusals;
 pub(super) use sweeps::Sweeps;
 pub(super) use users::StoreUsers;

@@ -10,7 +10,7 @@ use tallymesh_protocol::time::HOUR_MS;
 use super::*;
 use crate::http::harness::{ForwardClock, pause};
 use crate::http::lake::repair::{empty_memory, lose, repair};
-use crate::http::lake::{crowded, files};
+use crate::http::lake::{crowded, files, roomy};
 
 /// Windows that exist only in files are exported too, and a late event exports its whole window
 /// again.
@@ -284,6 +284,47 @@ async fn a_missing_file_holds_up_only_its_own_rollups() {
     bring_back(&hidden);
     until_equal(&node, &server, "when the files are back").await;
     node.until("tallymesh_clickhouse_up", |up| up == 1.0).await;
+}
+
+/// The decoded minutes of this hour take more memory than a reader has.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_hour_is_exported_and_audited_in_several_passes() {
+    const WINDOWS: i64 = 120_000;
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let mut node = TestNode::start_with(roomy).await;
+    let event = |n: i64| {
+        let (time_ms, source) = (NEW_YEAR_MS + n % 60 * 60_000, format!("s{}", n / 60));
+        let user = format!("u{n}");
+        json!({"event": "buy", "timestamp": time_ms, "source": source, "user_id": user,
+            "session_id": user, "value": n})
+        .to_string()
+    };
+    for first in (0..WINDOWS).step_by(10_000) {
+        let lines = Vec::from_iter((first..first + 10_000).map(event));
+        assert!(node.post_ndjson(lines.join("\n")).await.is_ok());
+    }
+    move_to_store(&mut node).await;
+    node.restart_with(|config| {
+        often(clickhouse.url())(config);
+        (config.clickhouse.minutes, config.clickhouse.compare_every) = (true, Period::days(1));
+    })
+    .await;
+    let minutes = "FROM analytics.rollups_1m FINAL";
+    until_number(&server, &format!("SELECT count() {minutes}"), WINDOWS as u64).await;
+    let sums = server.ask(&format!("SELECT sum(events), toInt64(sum(value_sum)) {minutes}")).await;
+    assert_eq!(sums, Ok(vec![(WINDOWS, WINDOWS * (WINDOWS - 1) / 2)]));
+
+    let delete = format!(
+        "ALTER TABLE analytics.rollups_1m DELETE WHERE value_sum = {} SETTINGS mutations_sync = 1",
+        WINDOWS - 1
+    );
+    server.run(&delete).await.expect("deletes");
+    let audit = node.audit("from=2026-01-01&to=2026-01-02").await;
+    let differences = audit["differences"].as_array().expect("a list").iter();
+    let told = Vec::from_iter(differences.map(|of| [&of["expected"], &of["found"]]));
+    assert_eq!(json!(told), json!([[WINDOWS, WINDOWS - 1]]), "{audit}");
 }
 
 /// Such events stay on disk for up to a day, and the deletion of a person does not find them.

@@ -1,6 +1,7 @@
 //! Lost files of hours and days are rebuilt from the next finer grain.
 
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_storage::shard::lost::Remains;
 
 use super::*;
 use crate::windows::rebuild::Rebuilt;
@@ -9,11 +10,15 @@ use crate::windows::rebuild::Rebuilt;
 fn replace(shard: &mut Shard, lake: &Lake, lost: &HistoryFile, now_ms: i64) {
     let (open, mut rebuilt) = (OpenFiles::default(), Rebuilt::default());
     for start_ms in (lost.from_ms..lost.to_ms).step_by(lost.grain.ms() as usize) {
-        let Some(mut remains) = shard.state.remains(std::slice::from_ref(lost), start_ms) else {
+        let Some(remains) = shard.state.remains(std::slice::from_ref(lost), start_ms) else {
             break;
         };
-        remains.open_history(&|kept| open_here(&open, lake, kept).filter(|_| kept.file != *lost));
-        rebuilt.add(start_ms, remains.missing().expect("reads"));
+        let Remains { finer, own, mut missing } = remains;
+        let open = |kept: &_| open_here(&open, lake, kept).filter(|_| kept.file != *lost);
+        let (finer, own) = (finer.reader(Wants::ALL, 20_000), own.reader(Wants::ALL, 20_000));
+        finer.read_all(&open, |window, extra| missing.add(window, extra)).expect("reads");
+        own.read_all(&open, |window, extra| missing.subtract(window, extra)).expect("reads");
+        rebuilt.add(start_ms, missing.into_windows());
     }
     let written = rebuilt.write(lost, &shard.state.dimension_names(), SHARD, shard.index);
     let (bytes, file) = written.expect("writes").map(|of| (of.bytes, of.file)).unzip();

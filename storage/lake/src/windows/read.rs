@@ -29,9 +29,6 @@ const KEYS_BYTES_MAX: usize = 1 << 30;
 /// Number of rows whose sketches are decoded at a time. Each takes 64 KiB then, and a merge reads
 /// many files at once.
 const SKETCH_ROWS: usize = 64;
-/// Requests every aggregate of a window.
-pub(crate) const ALL: Wants =
-    Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
 
 /// An open file.
 pub struct ParquetHistory {
@@ -96,7 +93,7 @@ impl ParquetHistory {
     /// All windows, in order.
     pub fn rows(&self) -> impl Iterator<Item = Result<WindowRow, ParquetError>> + '_ {
         let groups = (0..self.file.num_row_groups())
-            .map(|group| GroupRows::open(&self.file, group, ALL, &Selection::ALL));
+            .map(|group| GroupRows::open(&self.file, group, Wants::ALL, &Selection::ALL));
         groups.flat_map(|rows| {
             let (rows, error) = match rows {
                 Ok(rows) => (rows, None),

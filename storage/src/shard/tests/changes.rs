@@ -6,7 +6,8 @@ use tallymesh_protocol::aggregate::Accumulator;
 
 use super::*;
 use crate::shard::changes::{ChangedHour, Changes};
-use crate::shard::pinned::WindowsOf;
+use crate::shard::pinned::{PinnedWindows, WindowsOf};
+use crate::windows::WindowRow;
 use model::steps;
 
 /// A row of a metric. Every event has one or two.
@@ -135,6 +136,11 @@ fn check_window(rows: &[Came], got: &Accumulator) {
     );
 }
 
+fn in_memory(pinned: PinnedWindows, wants: Wants) -> impl Iterator<Item = WindowRow> {
+    let mut reader = pinned.reader(wants, 0);
+    std::iter::from_fn(move || reader.next_window())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
@@ -171,7 +177,7 @@ proptest! {
         after.iter().for_each(|step| take(&mut state, &mut came, step));
         for (grain, pinned) in pinned {
             let mut expected = windows(&then, grain);
-            for window in pinned.read().expect("nothing has left").0 {
+            for window in in_memory(pinned, Wants::ALL) {
                 let key = state.key(window.key).expect("a known key");
                 let rows = expected.remove(
                     &(key.metric.to_owned(), dimensions_of(&state, window.key), window.start_ms)
@@ -188,7 +194,7 @@ proptest! {
         for grain in Grain::ALL {
             let mut expected = windows(&came, grain);
             for day_ms in state.days(grain) {
-                for window in state.pin_stretch(grain, day_ms, day_ms + DAY_MS).read_only(Wants::default()).expect("nothing has left").0 {
+                for window in in_memory(state.pin_stretch(grain, day_ms, day_ms + DAY_MS), Wants::default()) {
                     let key = state.key(window.key).expect("a known key");
                     prop_assert_eq!(pinned.get(window.key), Some(key));
                     let rows = expected.remove(
@@ -231,11 +237,7 @@ fn a_late_event_reports_only_its_own_key() {
         [one.texts()]
     );
     assert_eq!(new.keys(), None, "any key of an hour that is open");
-    let rows: Vec<_> = state
-        .pin_windows(Grain::Hour, &[old.into()])
-        .read()
-        .expect("nothing has left")
-        .0
+    let rows: Vec<_> = in_memory(state.pin_windows(Grain::Hour, &[old.into()]), Wants::ALL)
         .map(|row| (row.key, row.values.count))
         .collect();
     assert_eq!(rows, [(keys[0], 2)], "nothing else is read again");

@@ -314,12 +314,17 @@ fn in_files(events: Vec<Event>) -> (ShardState, Model, Store) {
     for step in [Step::Configure(60_000), Step::Batches(vec![events]), Step::Advance(40 * DAY_MS)] {
         model.step(&mut state, &files, &step);
     }
-    run_maintenance(&mut state, &mut model, &files);
+    leave_all(&mut state, &mut model, &store);
+    (state, model, store)
+}
+
+/// Moves all windows that may leave memory into files.
+fn leave_all(state: &mut ShardState, model: &mut Model, store: &Store) {
+    run_maintenance(state, model, &simulated().1);
     while let Some(leaving) = state.leaving(0) {
         let entry = store.leave(leaving);
-        apply(&mut state, &mut model, &entry);
+        apply(state, model, &entry);
     }
-    (state, model, store)
 }
 
 fn counts(from_ms: i64, to_ms: i64, grain: Grain) -> ShardQuery {

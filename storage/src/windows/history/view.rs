@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::{Accumulator, Wants};
 use tallymesh_protocol::query::request::Slice;
-use tallymesh_protocol::time::Grain;
 
 use super::{FileKeys, KeptFile};
 use crate::windows::WindowStore;
@@ -89,19 +88,6 @@ pub trait OpenHistory: Send + Sync {
 /// Opens a history file that is on this machine. `None` if it has to be fetched first.
 pub type Opener<'a> = &'a dyn Fn(&KeptFile) -> Option<Arc<dyn OpenHistory>>;
 
-struct Part {
-    kept: Arc<KeptFile>,
-    open: Option<Arc<dyn OpenHistory>>,
-}
-
-/// The history files that some slices of a plan need, for readers that have all of them open at
-/// once.
-#[derive(Default)]
-pub struct HistoryView {
-    slices: Vec<Slice>,
-    parts: Vec<Part>,
-}
-
 /// An open file, and the slices of a plan that are read from it.
 pub struct OpenPart<'a> {
     slices: &'a [Slice],
@@ -120,55 +106,6 @@ impl WindowStore {
                 && within.any(|slice| slice.grain == file.grain)
         };
         self.history.files.iter().filter(is_read).cloned().collect()
-    }
-
-    pub fn view_history(&self, tenant: Option<&str>, slices: &[Slice]) -> HistoryView {
-        let files = self.files_read(tenant, slices).into_iter();
-        let parts: Vec<Part> = files.map(|kept| Part { kept, open: None }).collect();
-        HistoryView { slices: if parts.is_empty() { Vec::new() } else { slices.to_vec() }, parts }
-    }
-}
-
-impl HistoryView {
-    pub fn is_empty(&self) -> bool {
-        self.parts.is_empty()
-    }
-
-    /// Whether files are read for more than one day.
-    pub fn spans_days(&self) -> bool {
-        let day_of = |slice: &Slice| Grain::Day.floor(slice.from_ms);
-        self.slices.first().map(day_of) != self.slices.last().map(day_of)
-    }
-
-    /// The size of the files, in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.parts.iter().map(|part| part.kept.file.bytes).sum()
-    }
-
-    /// Opens the files that are not open yet, and returns those that are not on this machine.
-    /// Nothing can be read without them, because a missing file must not look like missing events.
-    pub fn open(&mut self, open: Opener<'_>) -> Vec<Arc<KeptFile>> {
-        let mut missing = Vec::new();
-        for part in self.parts.iter_mut().filter(|part| part.open.is_none()) {
-            part.open = open(&part.kept);
-            if part.open.is_none() {
-                missing.push(part.kept.clone());
-            }
-        }
-        missing
-    }
-
-    /// Removes some files from the view.
-    pub fn leave_out(&mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) {
-        self.parts.retain(|part| !is_left_out(&part.kept));
-    }
-
-    /// The files, one after the other.
-    pub fn parts(&self) -> impl Iterator<Item = Result<OpenPart<'_>, ScanStopped>> {
-        self.parts.iter().map(|part| match &part.open {
-            Some(open) => Ok(OpenPart::new(&self.slices, &part.kept, &**open)),
-            None => Err(ScanStopped::History),
-        })
     }
 }
 

@@ -2,6 +2,7 @@
 //! over blocks, open rows and history files, and these parts are added up. Unlike a query, it never
 //! adds up windows of different keys.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use tallymesh_protocol::aggregate::{Accumulator, IdentitySet, Wants};
@@ -22,6 +23,15 @@ pub struct WindowRow {
     pub values: Accumulator,
 }
 
+/// The place of a window in the order in which windows are read: its start, then its key.
+pub(crate) type Position = (i64, u32);
+
+impl WindowRow {
+    pub(crate) fn position(&self) -> Position {
+        (self.start_ms, self.key)
+    }
+}
+
 /// Locates the part of a window that one source holds.
 #[derive(Clone, Copy)]
 struct Part {
@@ -35,10 +45,11 @@ struct Part {
 
 /// The windows of a view, sorted by start and key. Memory is only needed for the windows of one
 /// start time.
-pub struct WindowRows {
+pub(crate) struct WindowRows {
     view: WindowView,
     wants: Wants,
     blocks: Vec<(Arc<Block>, bool)>,
+    selected: Range<Position>,
     /// Windows from history files, sorted by start and key.
     left: Vec<WindowRow>,
     /// The next start time to process.
@@ -49,18 +60,18 @@ pub struct WindowRows {
 }
 
 impl WindowView {
-    /// Iterates over the windows. Every slice must be a single window with a bucket of its own, in
-    /// order. `left` has the parts from history files, under the same key ids.
-    pub fn into_rows(mut self, mut left: Vec<WindowRow>, wants: Wants) -> WindowRows {
-        left.sort_unstable_by_key(|row| (row.start_ms, row.key));
+    /// Prepares to iterate over the windows; see [`WindowRows::select`]. Every slice must be a
+    /// single window with a bucket of its own, in order.
+    pub(crate) fn into_rows(mut self, wants: Wants) -> WindowRows {
         let mut blocks = std::mem::take(&mut self.blocks);
         blocks.extend(self.cached_rows.iter().map(|cached| (cached.block(), false)));
         WindowRows {
             view: self,
             wants,
             blocks,
-            left,
-            next_bucket: 0,
+            selected: Range::default(),
+            left: Vec::new(),
+            next_bucket: usize::MAX,
             start_ms: 0,
             parts: Vec::new(),
             taken: 0,
@@ -69,13 +80,27 @@ impl WindowView {
 }
 
 impl WindowRows {
+    /// Whether the view has the windows of this key.
+    pub(crate) fn has_key(&self, key: u32) -> bool {
+        self.view.selects(key)
+    }
+
+    /// Chooses the windows that are returned next. `left` has their parts from history files, under
+    /// the same key ids.
+    pub(crate) fn select(&mut self, selected: Range<Position>, mut left: Vec<WindowRow>) {
+        left.sort_unstable_by_key(WindowRow::position);
+        self.next_bucket = self.view.slices.partition_point(|of| of.from_ms < selected.start.0);
+        (self.selected, self.left, self.taken) = (selected, left, self.parts.len());
+    }
+
     /// Collects the window parts of the next start time that has any. Returns `false` if there are
     /// no more.
     fn gather(&mut self) -> bool {
         self.parts.clear();
         self.taken = 0;
-        while let Some(slice) =
-            self.view.slices.get(self.next_bucket).filter(|_| self.parts.is_empty())
+        while let Some(slice) = self.view.slices.get(self.next_bucket)
+            && self.parts.is_empty()
+            && (slice.from_ms, 0) < self.selected.end
         {
             let bucket = self.next_bucket as u32;
             self.start_ms = slice.from_ms;
@@ -122,6 +147,7 @@ impl WindowRows {
                 start: 0,
                 at: at as u32,
             }));
+            self.parts.retain(|part| self.selected.contains(&(slice.from_ms, part.key)));
         }
         self.parts.sort_unstable_by_key(|part| (part.key, part.source, part.at));
         !self.parts.is_empty()
@@ -148,6 +174,7 @@ impl Iterator for WindowRows {
 
     fn next(&mut self) -> Option<WindowRow> {
         if self.taken == self.parts.len() && !self.gather() {
+            (self.left, self.parts) = (Vec::new(), Vec::new());
             return None;
         }
         let key = self.parts[self.taken].key;

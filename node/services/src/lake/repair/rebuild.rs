@@ -1,30 +1,34 @@
 //! Replaces lost files of windows by what the next finer grain has of them. The log has their number
 //! of events, which proves whether that is everything.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::losses::Losses;
 use tallymesh_lake::windows::rebuild::Rebuilt;
 use tallymesh_lake::windows::write::Written;
+use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_REPAIR;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::windows::OpenHistory;
+use tallymesh_storage::shard::lost::{Missing, Remains};
 
 use super::{RepairOutcome, Repaired, blocking, look, record, unavailable};
 use crate::lake::unreadable_files::check_no_copy;
-use crate::lake::{History, apply, name_dimensions};
+use crate::lake::{FeedError, Feeder, History, apply, name_dimensions};
 
 /// Maximum size of the lost files that are rebuilt together, in bytes. Parts of the same windows
 /// shrink when they become one file, which has to fit into a log entry.
 const LOST_BYTES_MAX: u64 = 2 * ENTRY_FILES_BYTES_MAX as u64;
-const TOO_LARGE: &str = "too much is lost of the same time to rebuild any of it";
+const TOO_LARGE: &str = "too much is lost of the same time to rebuild it, although finer windows \
+                         may have it all: put some of the files back from a backup, and try again";
+/// Maximum wait for one file of the windows that are left.
+const FILE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why windows were not rebuilt.
 enum Obstacle {
@@ -44,7 +48,7 @@ impl History {
     /// Rebuilds a lost file, and those that share windows with it. Unless that finds all their
     /// events, they are only replaced if somebody gives them up.
     pub(super) async fn replace_lost(
-        &self,
+        self: &Arc<Self>,
         router: &ShardRouter,
         shard: ShardId,
         first: &HistoryFile,
@@ -56,8 +60,9 @@ impl History {
         }
         let swapped_index = look(router, shard, ShardState::swapped_index).await?;
         let mut lost = vec![first.clone()];
+        let mut feeder = Feeder::new(self, router, FILE_TIMEOUT);
         let (written, obstacle) = loop {
-            match self.rebuild(router, shard, &lost).await {
+            match self.rebuild(router, &mut feeder, shard, &lost).await {
                 Ok(written) => break (written, None),
                 Err(Obstacle::Permanent(why)) => break (None, Some(why)),
                 Err(Obstacle::Lost(other)) if other.grain == first.grain => lost.push(other),
@@ -68,6 +73,7 @@ impl History {
                 Err(Obstacle::Transient(problem)) => return Err(problem),
             }
         };
+        drop(feeder);
         let (content, file) = written.map(|Written { bytes, file }| (bytes, file)).unzip();
         let files = Vec::from_iter(lost.iter().map(|file| file.name.clone()));
         let found = file.as_ref().map_or(0, |file| file.events);
@@ -103,6 +109,7 @@ impl History {
     async fn rebuild(
         &self,
         router: &ShardRouter,
+        feeder: &mut Feeder,
         shard: ShardId,
         lost: &[HistoryFile],
     ) -> Result<Option<Written>, Obstacle> {
@@ -119,22 +126,18 @@ impl History {
         for start_ms in (from_ms..to_ms).step_by(first.grain.ms() as usize) {
             let files = lost.to_vec();
             let remains = look(router, shard, move |state| state.remains(&files, start_ms)).await?;
-            let Some(mut remains) = remains else { continue };
-            let mut open: HashMap<String, Arc<dyn OpenHistory>> = HashMap::new();
-            let needed = remains.open_history(&|_| None).into_iter();
-            let needed = BTreeMap::from_iter(needed.map(|kept| (kept.file.name.clone(), kept)));
-            for kept in needed.into_values() {
-                match self.read(router, &kept).await {
-                    Ok(file) => drop(open.insert(kept.file.name.clone(), file)),
-                    Err(_) if self.is_lost(router, shard, &kept).await? => {
-                        return Err(Obstacle::Lost(kept.file.clone()));
-                    }
-                    Err(unread) => return Err(unavailable(unread.why).into()),
+            let Some(Remains { finer, own, missing }) = remains else { continue };
+            let missing = async {
+                let missing = feeder.fold(finer, Wants::ALL, missing, Missing::add).await?;
+                feeder.fold(own, Wants::ALL, missing, Missing::subtract).await
+            };
+            match missing.await {
+                Ok(missing) => rebuilt.add(start_ms, missing.into_windows()),
+                Err(FeedError::Unopened(of)) if self.is_lost(router, shard, &of.kept).await? => {
+                    return Err(Obstacle::Lost(of.kept.file.clone()));
                 }
+                Err(error) => return Err(unavailable(error.to_string()).into()),
             }
-            remains.open_history(&|kept| open.get(&kept.file.name).cloned());
-            let missing = blocking(move || remains.missing()).await?;
-            rebuilt.add(start_ms, missing.map_err(|why| unavailable(why.to_string()))?);
         }
         let (index, mut names) =
             look(router, shard, |state| (state.applied_index(), state.dimension_names())).await?;

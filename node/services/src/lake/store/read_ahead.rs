@@ -1,6 +1,8 @@
 //! Opens files for jobs that go through many of them, such as replays and deletions. One at a time,
 //! they would spend most of their time waiting for the bucket.
 
+mod feeder;
+
 use std::sync::Arc;
 
 use futures::stream::{self, BoxStream};
@@ -13,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::lake::History;
+pub use feeder::{FeedError, Feeder, Unopened};
 
 /// How much a job reads at once, in MiB. The store's client has room for 32, which leaves some for
 /// queries. Beside several jobs, or while the store is throttled, they queue behind these files.

@@ -3,14 +3,14 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
-use tallymesh_protocol::aggregate::{Accumulator, IdentitySet, Last, coupon_of};
+use tallymesh_protocol::aggregate::{Accumulator, IdentitySet, Last, Wants, coupon_of};
 use tallymesh_protocol::limits::WINDOW_EXACT_ENTRIES_MAX;
 
 use super::sorted::{LeavingFile, LeavingFiles, Place};
 use crate::windows::block::WindowRef;
 use crate::windows::block::add::add_window;
 use crate::windows::block::columns::Identities;
-use crate::windows::scan::{ALL, WindowRow};
+use crate::windows::scan::WindowRow;
 
 /// Number of windows that are fetched into the processor's cache together.
 const FETCHED_WINDOWS: usize = 64;
@@ -115,7 +115,7 @@ impl LeavingFiles<'_> {
 
     fn row(&self, parts: &[Place]) -> WindowRow {
         let mut values = Accumulator::default();
-        parts.iter().for_each(|place| add_window(&mut values, self.window(place), ALL));
+        parts.iter().for_each(|place| add_window(&mut values, self.window(place), Wants::ALL));
         WindowRow { key: parts[0].key, start_ms: self.start_ms(&parts[0]), values }
     }
 
