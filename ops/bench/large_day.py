@@ -11,7 +11,6 @@ import concurrent.futures
 import contextlib
 import os
 import pathlib
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -65,9 +64,7 @@ def main(programs, directory, lake, link):
         leave(node)
         print(node.tell("lake", "status"))
     for node.program in programs:
-        # Each build gets a copy, because a node remembers what it has exported.
-        node.data = shutil.copytree(directory / "node", directory / node.program.name / "node", ignore=shutil.ignore_patterns("*.parquet"))
-        with ClickHouse(node.data.parent) as database:
+        with tempfile.TemporaryDirectory(dir=directory) as place, ClickHouse(pathlib.Path(place)) as database:
             exporting = (f"clickhouse.url={database.url.split('/?')[0]}", "clickhouse.minutes=true", "clickhouse.open_every=1s")
             with node.start(*SETTINGS, *CACHES["no room for a cache"], *exporting, "logs.level=error") as server:
                 for job in (export, audit, audit_of_a_loss):
