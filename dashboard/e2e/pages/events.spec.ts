@@ -69,10 +69,14 @@ test("a click in a panel or in Explore lists as many events as it shows", async 
   const explore = (more: string) =>
     page.goto(`${untouched.url}/explore?from=${at(0)}&to=${at(3)}&${more}`);
   const click = async (target: Locator, missPx = 0) => {
-    await target.hover({ force: true });
-    const { x = 0, y = 0, width = 0, height = 0 } = (await target.boundingBox()) ?? {};
-    await expect(page.locator(".recharts-tooltip-wrapper")).toBeVisible();
-    await page.mouse.click(x + width / 2 + missPx, y + height / 2 + missPx);
+    // A chart replaces its shapes when it is drawn again, and a forced hover is not retried.
+    await expect(async () => {
+      await target.hover({ force: true });
+      const box = await target.boundingBox();
+      if (!box) throw new Error("the shape was replaced");
+      await expect(page.locator(".recharts-tooltip-wrapper")).toBeVisible();
+      await page.mouse.click(box.x + box.width / 2 + missPx, box.y + box.height / 2 + missPx);
+    }).toPass();
   };
   const bars = page.locator(".recharts-bar-rectangle path");
 
