@@ -118,7 +118,7 @@ pub(super) fn check_answers(expected: &Expected, state: &ShardState, by_name: bo
             slices: vec![Slice { from_ms, to_ms, grain: Grain::Day, bucket: 0 }],
             buckets: 1,
         },
-        wants: Wants { values: true, last: true, users: true, sessions: true, quantiles: true },
+        wants: Wants::ALL,
         cells_max: 1 << 20,
         apart: None,
         allows_gaps: false,

@@ -126,7 +126,7 @@ fn cells(query_range: &QueryRange, seed: u64) -> PartialAnswer {
             groups.push(group);
         }
     }
-    let wants = Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
+    let wants = Wants::ALL;
     let mut cells = Vec::new();
     for group in 0..groups.len() as u32 {
         for bucket in 0..query_range.plan.scan.buckets {

@@ -285,9 +285,6 @@ fn assert_same(left: &Cells, kept: &Cells) {
     }
 }
 
-const EVERYTHING: Wants =
-    Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
-
 async fn compare(left: &Shard, kept: &Shard, lake: &Lake) {
     for grain in Grain::ALL {
         for (metric, group_by) in [
@@ -297,7 +294,7 @@ async fn compare(left: &Shard, kept: &Shard, lake: &Lake) {
             (MetricSelector::Defined("metric2".into()), vec![]),
         ] {
             for wants in [
-                EVERYTHING,
+                Wants::ALL,
                 Wants::default(),
                 Wants { users: true, ..Wants::default() },
                 Wants { values: true, ..Wants::default() },

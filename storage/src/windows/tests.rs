@@ -25,7 +25,6 @@ use crate::files::{FileRef, ImmutableFiles};
 const LATENESS_MS: i64 = 2 * MINUTE_MS;
 /// 2026-01-01T00:00:00Z.
 const T0: i64 = 1_767_225_600_000;
-const ALL: Wants = Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
 
 fn settings() -> WindowSettings {
     WindowSettings {
@@ -155,7 +154,7 @@ fn ask(store: &WindowStore, plan: &ScanPlan, groups: &[u32]) -> BTreeMap<(u32, u
         plan.buckets,
         1 << 20,
     );
-    store.scan(plan, ALL, KeyGroups::dense(groups.to_vec()), &mut cells).expect("few cells");
+    store.scan(plan, Wants::ALL, KeyGroups::dense(groups.to_vec()), &mut cells).expect("few cells");
     cells.into_cells().into_iter().map(|c| ((c.group, c.bucket), c.values)).collect()
 }
 

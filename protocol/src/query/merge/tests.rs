@@ -9,8 +9,6 @@ use crate::aggregate::{DISTINCT_TWO_STANDARD_ERRORS, QUANTILE_RELATIVE_ERROR, Wa
 use crate::query::answer::{Row, StepCounts};
 use crate::query::request::{Aggregate, Fill, Order, TimeRange};
 
-const ALL: Wants = Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
-
 fn aggregates() -> Vec<Aggregate> {
     use Aggregate::{Avg, Count, Last, Max, Min, Quantile, Sessions, Sum, Users};
     vec![
@@ -89,7 +87,7 @@ fn shard_answers(samples: &[Sample]) -> Vec<PartialAnswer> {
             });
         let value = sample.value.map(f64::from);
         answer.cells[at].values.add(
-            ALL,
+            Wants::ALL,
             sample.time_ms,
             id as u64,
             sample.user,
@@ -335,7 +333,7 @@ fn groups_without_events_in_the_range_are_not_filled() {
 fn a_sum_beyond_the_range_of_doubles_is_null_and_sorted_last() {
     let cell = |group, values: &[f64]| {
         let mut cell = Cell { group, bucket: 0, values: Accumulator::default() };
-        values.iter().for_each(|v| cell.values.add(ALL, 0, 0, 0, 0, Some(*v)));
+        values.iter().for_each(|v| cell.values.add(Wants::ALL, 0, 0, 0, 0, Some(*v)));
         cell
     };
     let mut merger = Merger::new(10);

@@ -104,7 +104,7 @@ fn the_greatest_value_of_a_millisecond_is_the_last_in_memory_and_in_files() {
         let lake = lake(Arc::new(InMemory::new()), &SimDisk::new(), 1 << 20);
         let check = async |shard: &Shard| {
             for grain in Grain::ALL {
-                let all = query(grain, MetricSelector::All, Vec::new(), EVERYTHING);
+                let all = query(grain, MetricSelector::All, Vec::new(), Wants::ALL);
                 let cell = cells(ask(shard, &lake, &all).await).into_values().next();
                 assert_eq!(cell.and_then(|cell| Some(cell.last?.value)), Some(-101.0));
             }

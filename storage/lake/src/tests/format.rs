@@ -53,7 +53,7 @@ fn a_file_of_version_1_is_still_read() {
         )
     };
     let (mut read, mut right) = (Cells::new(), Cells::new());
-    let each = file.read(i64::MIN..i64::MAX, EVERYTHING, &|_| true, &mut |row| {
+    let each = file.read(i64::MIN..i64::MAX, Wants::ALL, &|_| true, &mut |row| {
         read.extend([place(file.keys().bytes(row.key).expect("a key"), &row)]);
         Ok(())
     });

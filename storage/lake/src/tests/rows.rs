@@ -98,7 +98,7 @@ fn many_sketches_are_written_and_read_a_few_at_a_time() {
     let users = |row: WindowRow| (row.start_ms, row.values.users.estimate());
     let mut read = Vec::new();
     let times = row(171).start_ms..i64::MAX;
-    let each = open.read(times, EVERYTHING, &|_| true, &mut |row| {
+    let each = open.read(times, Wants::ALL, &|_| true, &mut |row| {
         read.push(users(row));
         Ok(())
     });
@@ -111,7 +111,7 @@ fn numbered(row: u64) -> Accumulator {
     let (mut values, start_ms) = (Accumulator::default(), T0 + row as i64 * MINUTE_MS);
     for event in 0..=row % 3 {
         let value = (!row.is_multiple_of(5)).then_some((row + event) as f64);
-        values.add(EVERYTHING, start_ms + event as i64, 0, row % 7 * (event + 1), row % 99, value);
+        values.add(Wants::ALL, start_ms + event as i64, 0, row % 7 * (event + 1), row % 99, value);
     }
     if row.is_multiple_of(11) {
         values.weigh(2 * WEIGHT_ONE);
@@ -142,7 +142,7 @@ fn a_scan_adds_exactly_the_selected_windows_of_a_file_of_many_pages() {
         let selected: Vec<u64> =
             ranges.iter().cloned().flatten().filter(|row| key(*row) == wanted).collect();
         let (mut seen, mut read, mut right) = (Vec::new(), Cells::new(), Cells::new());
-        let scanned = open.scan(&times, EVERYTHING, &|key| key == wanted, &mut |window| {
+        let scanned = open.scan(&times, Wants::ALL, &|key| key == wanted, &mut |window| {
             let row = ((window.start_ms - T0) / MINUTE_MS) as u64;
             seen.push(row);
             cell_of(row).map_or(Ok(()), |cell| window.add_to(read.entry(cell).or_default()))

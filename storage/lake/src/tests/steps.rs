@@ -54,7 +54,7 @@ pub async fn assert_equal(left: &Shard, kept: &Shard, lake: &Lake) {
             grain,
             MetricSelector::All,
             vec![DimensionRef::EventName, DimensionRef::Index(2)],
-            EVERYTHING,
+            Wants::ALL,
         );
         assert_same(
             &cells(ask(left, lake, &query).await),

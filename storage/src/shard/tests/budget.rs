@@ -265,7 +265,7 @@ fn ask(
         group_by: group_by.to_vec(),
         filters: filters.to_vec(),
         plan: ScanPlan { slices: vec![slice], buckets: 1 },
-        wants: Wants { values: true, last: true, users: true, sessions: true, quantiles: true },
+        wants: Wants::ALL,
         cells_max: 10_000,
         apart: None,
         allows_gaps: false,

@@ -252,8 +252,7 @@ pub fn query() -> impl Strategy<Value = ShardQuery> {
             };
             let plan =
                 ScanPlan { slices: grains.iter().enumerate().map(slice).collect(), buckets: 3 };
-            let wants =
-                Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
+            let wants = Wants::ALL;
             ShardQuery {
                 tenant: "default".into(),
                 metric,

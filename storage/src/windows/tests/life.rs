@@ -454,16 +454,16 @@ fn too_many_cells_and_cancelling_stop_a_scan() {
     let groups = || KeyGroups::pairs((0..100).map(|k| (k, k)).collect());
     let mut cells = CellMap::new(100, 1, 99);
     assert_eq!(
-        store.scan(&one, ALL, groups(), &mut cells),
+        store.scan(&one, Wants::ALL, groups(), &mut cells),
         Err(ScanStopped::TooManyCells { cells_max: 99 })
     );
     store.tick(T0 + HOUR_MS);
     let mut cells = CellMap::new(100, 1, 100);
     assert_eq!(
-        store.view(&one, groups()).scan(ALL, &mut cells, &|| true),
+        store.view(&one, groups()).scan(Wants::ALL, &mut cells, &|| true),
         Err(ScanStopped::Cancelled)
     );
-    store.scan(&one, ALL, groups(), &mut cells).expect("as many as allowed");
+    store.scan(&one, Wants::ALL, groups(), &mut cells).expect("as many as allowed");
     assert_eq!(cells.into_cells().len(), 100);
 }
 

@@ -64,7 +64,7 @@ fn plans(from_ms: i64) -> Vec<ScanPlan> {
 fn assert_classes_equal_keys(store: &WindowStore, events: &[Row]) {
     let none = Wants::default();
     let wants = [
-        ALL,
+        Wants::ALL,
         none,
         Wants { users: true, ..none },
         Wants { quantiles: true, ..none },
@@ -73,7 +73,7 @@ fn assert_classes_equal_keys(store: &WindowStore, events: &[Row]) {
     for plan in plans(Grain::Day.floor(T0)) {
         for (groups, by_key) in selections() {
             assert_same(
-                &answers(store, &plan, ALL, groups.clone()),
+                &answers(store, &plan, Wants::ALL, groups.clone()),
                 &expect(events, &plan, &by_key),
             );
             for wants in wants {
@@ -152,7 +152,7 @@ fn totals_show_weights_that_cancel_out() {
     }
     store.tick(T0 + 3 * DAY_MS);
     let (groups, _) = selections().remove(1);
-    let cells = answers(&store, &plan(Grain::Hour, T0, T0 + DAY_MS, DAY_MS), ALL, groups);
+    let cells = answers(&store, &plan(Grain::Hour, T0, T0 + DAY_MS, DAY_MS), Wants::ALL, groups);
     assert!(store.stats().totals_bytes > 0 && cells[&(0, 0)].extra.is_some());
 }
 

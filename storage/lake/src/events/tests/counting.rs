@@ -18,7 +18,6 @@ use tallymesh_storage::windows::{KeptFile, ScanStopped};
 
 use super::*;
 
-const ALL: Wants = Wants { values: true, last: true, users: true, sessions: true, quantiles: true };
 /// Every event passes this filter, but a query with it has to judge each of them.
 const ONE_BY_ONE: &str = "!schema_version:never";
 
@@ -260,12 +259,12 @@ fn awkward_events_are_counted_as_if_each_were_judged() {
     // Returns the number of events that the first question finds.
     let compare = |shard: &Shard| {
         for read in &questions {
-            assert!(events(&shard.compared(read, ALL)) > 0, "{read:?}");
+            assert!(events(&shard.compared(read, Wants::ALL)) > 0, "{read:?}");
         }
         events(&shard.compared(&questions[0], Wants::default()))
     };
     let all = compare(&shard);
-    assert!((350..500).contains(&all) && shard.compared(&questions[0], ALL).is_cut, "{all}");
+    assert!((350..500).contains(&all) && shard.compared(&questions[0], Wants::ALL).is_cut, "{all}");
     shard.leave();
     assert_eq!(compare(&shard), all);
 
