@@ -12,11 +12,11 @@ pub use bodies::{
 pub use parameters::{
     AUDIT_PARAMETERS, AnnotationParameters, AuditLogParameters, AuditParameters, DailyParameters,
     EventsParameters, ExplainParameters, FunnelParameters, IngestHeaders, ListParameters,
-    LiveParameters, NAMED_PARAMETERS, NUMBERS_PARAMETERS, NamedParameters, NumberParameters,
-    PathParameters, PrometheusInstant, PrometheusLabels, PrometheusMetadata, PrometheusRange,
-    PrometheusSeries, QueryParameters, ReadyParameters, RetentionParameters, SchemaParameters,
-    SessionParameters, SqlParameters, TailParameters, USAGE_PARAMETERS, UsageParameters,
-    VersionParameters,
+    LiveParameters, LostFilesParameters, NAMED_PARAMETERS, NUMBERS_PARAMETERS, NamedParameters,
+    NumberParameters, PathParameters, PrometheusInstant, PrometheusLabels, PrometheusMetadata,
+    PrometheusRange, PrometheusSeries, QueryParameters, ReadyParameters, RetentionParameters,
+    SchemaParameters, SessionParameters, SqlParameters, TailParameters, USAGE_PARAMETERS,
+    UsageParameters, VersionParameters,
 };
 pub use problems::{
     CancelProblems, ChangeOneProblems, ChangeProblems, FoundProblems, IngestProblems, KeepProblems,

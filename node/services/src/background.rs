@@ -87,7 +87,8 @@ pub fn start(
     tree.spawn(TABLES, move |context| tables.clone().run(context));
     let sql = app.sql.clone();
     tree.spawn(SQL, move |context| sql.clone().run(context));
-    let replays = Replays::new(app.router.clone(), history.clone(), app.ids.clone());
+    let replays =
+        Replays::new(app.router.clone(), history.clone(), app.backups.clone(), app.ids.clone());
     tree.spawn(REPLAYS, move |context| replays.clone().run(context));
     let (history, router) = (history.clone(), app.router.clone());
     tree.spawn(HISTORY, move |context| history.clone().run(router.clone(), context));

@@ -1,8 +1,9 @@
 //! Backups of the whole cluster in a directory or bucket, from which [`restore`] creates another
 //! cluster. A node makes them on request or on schedule. [`vault`] defines where the data is
 //! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
-//! configured place beforehand.
+//! configured place beforehand, and [`copies`] finds single files for repairs.
 
+pub mod copies;
 pub mod hold;
 mod keep;
 pub mod manifest;
@@ -37,6 +38,7 @@ use crate::config;
 use crate::config::backup::{as_path, check_url};
 use crate::lake::History;
 use crate::node::pause;
+use copies::LastIndex;
 use manifest::Manifest;
 use probe::Opener;
 use record::{Made, Record};
@@ -124,6 +126,7 @@ pub struct Backups {
     jobs: Mutex<JobState>,
     wake: Notify,
     opener: Opener,
+    last_index: LastIndex,
     /// Why this node cannot use the configured place.
     unusable: Mutex<Option<String>>,
 }
@@ -141,6 +144,7 @@ impl Backups {
             jobs: Mutex::default(),
             wake: Notify::new(),
             opener: Opener::default(),
+            last_index: LastIndex::default(),
             unusable: Mutex::default(),
         }
     }
@@ -235,6 +239,7 @@ impl Backups {
             {
                 return;
             }
+            self.last_index.drop_if_idle();
             if self.is_due() {
                 // A requested backup may have started first. The probe reports an invalid place.
                 let _ = self.begin(Order {

@@ -93,7 +93,7 @@ pub struct History {
     upload_retries: retries::UploadRetries,
     refusals: Arc<Refusals>,
     suspects: repair::Suspects,
-    /// Held during a repair, because a rebuild has all its windows in memory.
+    /// Held during a repair. One at a time bounds their memory, and the files that they stage.
     repairing: AsyncMutex<()>,
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log_format::{
     FORMAT_EARLY, FORMAT_HISTORY, FORMAT_JOURNEYS, FORMAT_LOST, FORMAT_OWN_RETENTION, FORMAT_RAW,
-    FORMAT_REPAIR,
+    FORMAT_REPAIR, FORMAT_STAGED,
 };
 use crate::retention::OwnRetention;
 use crate::time::Grain;
@@ -137,7 +137,20 @@ pub enum Move {
     },
     /// Replaces lost files of windows by what could be rebuilt from the next finer grain. If that
     /// has another number of events, their times are incomplete from now on.
-    ReplaceLost { names: Vec<String>, file: Option<HistoryFile> },
+    ReplaceLost {
+        names: Vec<String>,
+        /// Staged files that count from now on, beside `file`. All others are dropped.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        staged: Vec<String>,
+        file: Option<HistoryFile>,
+    },
+    /// Adds a rebuilt file that nothing reads until [`Self::ReplaceLost`] names it. So lost files
+    /// are replaced at one log index, although what replaces them needs many entries.
+    Stage { file: HistoryFile },
+    /// Drops the staged files of a repair that did not finish.
+    DropStaged,
+    /// Gives a file that is not in the store its content again, after all replicas have lost it.
+    PutBack { file: HistoryFile },
 }
 
 /// A history entry. It has no effect if another history entry was applied after it was created.
@@ -153,7 +166,9 @@ impl Move {
     pub fn files(&self) -> &[HistoryFile] {
         match self {
             Self::Leave { files, .. } | Self::LeaveRaw { files, .. } => files,
-            Self::Merge { file, .. } => std::slice::from_ref(file),
+            Self::Merge { file, .. } | Self::Stage { file } | Self::PutBack { file } => {
+                std::slice::from_ref(file)
+            }
             Self::Rewrite { file, .. } | Self::ReplaceLost { file, .. } => file.as_slice(),
             Self::Store { .. }
             | Self::RollUp { .. }
@@ -163,7 +178,8 @@ impl Move {
             | Self::EvictRaw { .. }
             | Self::Expire { .. }
             | Self::KeepRaw { .. }
-            | Self::LoseRaw { .. } => &[],
+            | Self::LoseRaw { .. }
+            | Self::DropStaged => &[],
         }
     }
 
@@ -175,7 +191,11 @@ impl Move {
                 FORMAT_OWN_RETENTION
             }
             Self::LoseRaw { .. } => FORMAT_LOST,
-            Self::ReplaceLost { .. } => FORMAT_REPAIR,
+            Self::ReplaceLost { staged, .. } if staged.is_empty() => FORMAT_REPAIR,
+            Self::ReplaceLost { .. }
+            | Self::Stage { .. }
+            | Self::DropStaged
+            | Self::PutBack { .. } => FORMAT_STAGED,
             // An older build would look for the names among windows, and keep the small files.
             Self::Merge { file, .. } if file.is_raw() => FORMAT_JOURNEYS,
             Self::RollUp { .. } | Self::KeepApart { .. } => FORMAT_EARLY,
@@ -211,8 +231,11 @@ mod tests {
         of(leave(true, None), 22, &[head, r#","is_early":true}],"files":[]}}"#].concat());
         of(leave(false, Some(3)), 22, &[head, r#","keys_below":3}],"files":[]}}"#].concat());
         of(Move::KeepApart { names: vec!["a".into()] }, 22, r#"{"keep_apart":{"names":["a"]}}"#);
-        let lost = Move::ReplaceLost { names: vec!["a".into()], file: None };
-        of(lost, 28, r#"{"replace_lost":{"names":["a"],"file":null}}"#);
+        let lost = |staged| Move::ReplaceLost { names: vec!["a".into()], staged, file: None };
+        of(lost(Vec::new()), 28, r#"{"replace_lost":{"names":["a"],"file":null}}"#);
+        let text = r#"{"replace_lost":{"names":["a"],"staged":["b"],"file":null}}"#;
+        of(lost(vec!["b".into()]), 30, text);
+        of(Move::DropStaged, 30, r#""drop_staged""#);
         let roll_up = Move::RollUp { grain: Grain::Hour, start_ms: 0 };
         of(roll_up, 22, r#"{"roll_up":{"grain":"1h","start_ms":0}}"#);
     }

@@ -85,5 +85,8 @@ pub const FORMAT_REPAIR: u16 = 28;
 /// 29: no new entries for shards, but a cluster keeps no earlier versions of its replay orders, and
 /// drops those of other documents when room is short. Only if all members run a build that does.
 pub const FORMAT_PROGRESS: u16 = 29;
+/// 30: lost files of windows can be replaced by several, and a file beside the shards can be put
+/// back from a backup. Only proposed if all members run a build that supports it.
+pub const FORMAT_STAGED: u16 = 30;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_PROGRESS;
+pub const FORMAT: u16 = FORMAT_STAGED;

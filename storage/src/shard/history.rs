@@ -421,6 +421,8 @@ impl ShardState {
                     | Move::Rewrite { .. }
                     | Move::LoseRaw { .. }
                     | Move::ReplaceLost { .. }
+                    | Move::DropStaged
+                    | Move::PutBack { .. }
             ));
             self.windows.count_move();
             self.forget_taken();

@@ -18,6 +18,7 @@ use super::changes::ChangedHour;
 use super::keys::KeyId;
 use super::late::MetricMark;
 use crate::windows::{KeptFile, KeyClass, KeyGroups, WindowView};
+pub(super) use reader::decoded_bytes;
 pub use reader::{ExtraKeys, WindowReader};
 
 /// Selects a metric's windows in the hour that contains a given time, or in its day if daily
@@ -78,6 +79,11 @@ impl PinnedWindows {
         let day_of = |slice: &Slice| Grain::Day.floor(slice.from_ms);
         self.slices.first().map(day_of) != self.slices.last().map(day_of)
             && self.files.iter().map(|kept| kept.file.bytes).sum::<u64>() > bytes_max
+    }
+
+    /// The history files that have some of these windows.
+    pub fn files(&self) -> &[Arc<KeptFile>] {
+        &self.files
     }
 
     pub(super) fn without_files(mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Self {

@@ -79,6 +79,14 @@ pub struct KeptFile {
 }
 
 impl KeptFile {
+    fn new(file: &HistoryFile, content: Bytes) -> Arc<Self> {
+        Arc::new(Self {
+            file: file.clone(),
+            content: Content::New(content),
+            superseded: Vec::new(),
+        })
+    }
+
     /// The content, if this replica has it and can read it. It is not validated. This may open a
     /// file, so do not call it under the shard's lock; and the file stays mapped while the bytes
     /// live, so do not keep those of all files.
@@ -137,6 +145,9 @@ pub(super) struct History {
     pub files: FileList,
     /// Files of raw events. They are managed in the same way, but queries for windows ignore them.
     pub raw: FileList,
+    /// Rebuilt files of windows that do not count yet ([`Move::Stage`]). They stay beside the
+    /// snapshots until they do.
+    pub staged: Vec<Arc<KeptFile>>,
     /// Windows that were deleted before the end of their retention because the disk was full.
     pub evicted: u64,
     /// Windows that were deleted because of a metric's own, shorter retention.
@@ -152,9 +163,14 @@ pub(super) struct History {
 }
 
 impl History {
-    /// All files, of windows and of raw events.
-    pub fn all(&self) -> impl Iterator<Item = &Arc<KeptFile>> {
+    /// The files that count, of windows and of raw events.
+    pub fn current(&self) -> impl Iterator<Item = &Arc<KeptFile>> {
         self.files.iter().chain(&self.raw)
+    }
+
+    /// The current files and the staged ones.
+    pub fn all(&self) -> impl Iterator<Item = &Arc<KeptFile>> {
+        self.current().chain(&self.staged)
     }
 
     /// Statistics of local files and of those in the object store, and the number of windows
@@ -259,9 +275,15 @@ impl WindowStore {
                 self.history.files.retain(|kept| !is_merged(kept));
                 self.add_files(std::slice::from_ref(file), contents)
             }
-            Move::ReplaceLost { names, file } => {
-                self.replace_lost(names, file.as_slice(), contents)
+            Move::ReplaceLost { names, staged, file } => {
+                self.replace_lost(names, staged, file.as_slice(), contents)
             }
+            Move::Stage { file } => {
+                self.history.staged.push(KeptFile::new(file, contents.clone()));
+                true
+            }
+            Move::DropStaged => !std::mem::take(&mut self.history.staged).is_empty(),
+            Move::PutBack { file } => self.put_back(file, contents),
             Move::KeepApart { names } => self.keep_apart(names),
             Move::Store { name, class } => {
                 let mut all = self.history.files.iter_mut().chain(&mut self.history.raw);
@@ -303,8 +325,7 @@ impl WindowStore {
         let mut rest = contents.clone();
         for file in files {
             // The lengths were checked when the entry was parsed.
-            let content = Content::New(rest.split_to(rest.len().min(file.bytes as usize)));
-            let kept = Arc::new(KeptFile { file: file.clone(), content, superseded: Vec::new() });
+            let kept = KeptFile::new(file, rest.split_to(rest.len().min(file.bytes as usize)));
             if file.is_raw() { self.history.raw.push(kept) } else { self.history.files.push(kept) }
         }
         true

@@ -85,7 +85,7 @@ impl WindowsManifest {
             .iter()
             .chain(&self.open)
             .chain(self.history.lists.iter().map(|list| &list.file))
-            .chain(self.history.files.iter().filter_map(|kept| kept.here.as_ref()))
+            .chain(self.history.contents())
     }
 }
 

@@ -1502,8 +1502,9 @@ export interface paths {
         put?: never;
         /**
          * Repair a lost file
-         * @description Any replica of the file's shard puts it back if it has a cached copy. The leader also rebuilds
-         *     hours from minutes, and days from hours. This may take minutes, and is safe to repeat.
+         * @description Any replica of the file's shard puts it back if it has a cached copy. The leader also puts it
+         *     back from a backup, or rebuilds hours from minutes, and days from hours. This may take minutes,
+         *     and is safe to repeat.
          */
         post: operations["repair_file"];
         delete?: never;
@@ -4565,9 +4566,11 @@ export interface components {
         };
         /** @description The lost files of the shards that a node leads. */
         LostFiles: {
-            /** @description Up to about 1,000 files of each shard, the finest grain first. */
+            /** @description Pass it as `cursor` for the next page. Null on the last one. */
+            cursor: string | null;
+            /** @description Up to about 1,000 files, by shard and name. */
             data: components["schemas"]["MissingFile"][];
-            /** @description The shards that were searched completely. */
+            /** @description The shards whose search has ended with this page, and without a failure. */
             shards: number[];
             /** @description One reason for each shard of which some files could not be checked. */
             unchecked: string[];
@@ -5676,14 +5679,20 @@ export interface components {
             index: number;
         };
         /**
-         * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a cached
-         *     copy was uploaded. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
+         * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
+         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
          *     `given_up`: its shard continues without some or all of it.
          * @enum {string}
          */
         RepairOutcome: "intact" | "put_back" | "rebuilt" | "lost" | "given_up";
         /** @description Which file to repair. */
         RepairRequest: {
+            /**
+             * @description Directory or bucket with backups to take the file from; `""` for none. The default is
+             *     `backup.url`, or else the directory of the last backup. While they cannot be read, nothing
+             *     is given up.
+             */
+            backup?: string | null;
             /** @description Name of the file, as `/v1/lake/lost`, an audit or an error reports it. */
             file: string;
             /**
@@ -20297,7 +20306,10 @@ export interface operations {
     };
     list_lost_files: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description The `cursor` from the previous response, to fetch the next page. All other parameters must be the same. */
+                cursor?: string;
+            };
             header?: never;
             path?: never;
             cookie?: never;

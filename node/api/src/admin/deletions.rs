@@ -486,10 +486,13 @@ async fn give_up(
     let refused = |why| bad("file", format!("the file was not given up: {why}"));
     let go_on = unreadable_files::give_up(router, &by, &file).await?;
     if go_on == 0 {
-        let done = repair_file(&app, &caller, &file, GiveUp::RawEvents).await?;
+        let done = repair_file(&app, &caller, &file, GiveUp::RawEvents, None).await?;
         match done.outcome {
             RepairOutcome::GivenUp => {}
             RepairOutcome::Lost => return Err(refused(done.why).into()),
+            RepairOutcome::PutBack => {
+                return Err(refused("it was put back from a copy".to_owned()).into());
+            }
             _ => {
                 return Err(
                     refused("this node can read the file, or it is archived".to_owned()).into()

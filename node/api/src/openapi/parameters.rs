@@ -96,6 +96,7 @@ parameters! {
     AnnotationParameters: queried(&["from", "to"], &[]);
     AuditParameters: queried(&AUDIT_PARAMETERS, &[]);
     UsageParameters: queried(&USAGE_PARAMETERS, &[]);
+    LostFilesParameters: queried(&["cursor"], &[]);
     AuditLogParameters: vec![parameter(
         ParameterIn::Query,
         "format",

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::place::Place;
 use super::{Backups, keep};
+use crate::config::backup::as_path;
 
 /// Initial and maximum pause after a failure. The pause doubles each time.
 const RETRY: Duration = Duration::from_secs(1);
@@ -34,13 +35,30 @@ pub(super) struct Opener {
 impl Opener {
     /// `url` must have been checked for keys, because errors repeat it.
     pub(super) async fn open(&self, url: &str) -> Result<Place, String> {
+        self.open_with(url, Place::open).await
+    }
+
+    /// Like [`Self::open`], but creates no directory.
+    pub(super) async fn open_existing(&self, url: &str) -> Result<Place, String> {
+        let open = |url: &str| match as_path(url) {
+            Some(path) if !path.is_dir() => Err(format!("{url} is no directory on this node")),
+            _ => Place::open(url),
+        };
+        self.open_with(url, open).await
+    }
+
+    async fn open_with(
+        &self,
+        url: &str,
+        open: fn(&str) -> Result<Place, String>,
+    ) -> Result<Place, String> {
         let until = Instant::now() + OPEN_TIMEOUT;
         let late = || format!("{url} did not answer within {} s", OPEN_TIMEOUT.as_secs());
         let turn = timeout_at(until, self.turn(url).lock_owned()).await.map_err(|_| late())?;
         let own_url = url.to_owned();
         let task = spawn_blocking(move || {
             let _turn = turn;
-            Place::open(&own_url)
+            open(&own_url)
         });
         timeout_at(until, task).await.map_err(|_| late())?.map_err(|error| error.to_string())?
     }

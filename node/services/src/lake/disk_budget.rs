@@ -30,11 +30,13 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::services::room::Size;
 use tallymesh_protocol::completeness::WholeSince;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::parcel::Message;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS, rfc3339};
 use tallymesh_replica::ShardStatus;
 use tallymesh_storage::Obstacle;
 use tallymesh_storage::disk::{Disk, Space};
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::space::SpaceThresholds;
 
 use super::tables;
@@ -272,6 +274,10 @@ impl DiskBudget {
         }
         let shards = router.status();
         self.note_sizes(&shards, router.local().log().obstacle() == Some(Obstacle::DiskFull));
+        // Nothing is deleted for good to make room for files that a repair may yet drop.
+        if has_staged_files(router, &shards) {
+            return;
+        }
         if self.drop_journey_rows(router, &shards, unfreed_bytes.is_none(), now_ms).await {
             return;
         }
@@ -519,6 +525,12 @@ pub(crate) fn unshared_bytes(dir: PathBuf) -> u64 {
         }
     }
     bytes
+}
+
+fn has_staged_files(router: &ShardRouter, shards: &[ShardStatus]) -> bool {
+    let dropping =
+        |of: &ShardStatus| router.local().glance(ShardId(of.shard), ShardState::dropping_staged);
+    shards.iter().any(|shard| dropping(shard).flatten().is_some())
 }
 
 fn has_stored_files(shard: &ShardStatus) -> bool {

@@ -306,10 +306,14 @@ impl History {
         // Deletion comes before all that can be paused or needs room: the disk budget waits for it.
         let evicted = router.agreed().state().evicted;
         let raw_ms = router.agreed().state().evicted_raw_ms.filter(|_| router.knows_raw());
-        let evicting = move |state: &ShardState| {
-            state.evicting(&evicted).or_else(|| state.evicting_raw(raw_ms?))
+        let is_repairing = self.is_repairing();
+        let deleting = move |state: &ShardState| {
+            let left_by_a_repair = state.dropping_staged().filter(|_| !is_repairing);
+            left_by_a_repair
+                .or_else(|| state.evicting(&evicted))
+                .or_else(|| state.evicting_raw(raw_ms?))
         };
-        if let Some(Some(entry)) = look(router, shard, evicting).await {
+        if let Some(Some(entry)) = look(router, shard, deleting).await {
             return apply(router, shard, &entry, &[]).await;
         }
         round.has_room() && round.run().await

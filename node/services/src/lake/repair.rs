@@ -1,6 +1,8 @@
 //! Finds and repairs lost files, for `tallymesh lake repair`. A file is put back from a node's cache
-//! or rebuilt from the next finer grain (`rebuild`). Otherwise an operator can give it up.
+//! or a backup (`put_back`), or rebuilt from the next finer grain (`rebuild`). Otherwise an operator
+//! can give it up.
 
+mod put_back;
 mod rebuild;
 mod search;
 mod suspects;
@@ -16,19 +18,24 @@ use tallymesh_cluster::meta::documents::DocumentChange;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
+use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::unreadable_files::{damaged_own_file, has_windows, other_replicas, own_file};
-use super::{History, SHARD_TIMEOUT, led};
+use super::unreadable_files::{
+    BackupCopies, damaged_own_file, has_windows, other_replicas, own_file,
+};
+use super::{History, MOVE_BYTES_MAX, SHARD_TIMEOUT, apply, led};
 pub use search::LostFiles;
 pub(super) use suspects::Suspects;
 
 /// The kind of the documents that [`record`] writes.
 const KIND: &str = "lost-files";
+const RAW: &str = "raw events cannot be rebuilt";
+const UPGRADE_FIRST: &str = "some nodes are of an older version: upgrade them first";
 
 /// Which files may be given up if they cannot be repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +46,8 @@ pub enum GiveUp {
     Anything,
 }
 
-/// What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a cached
-/// copy was uploaded. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
+/// What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
+/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
 /// `given_up`: its shard continues without some or all of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -66,6 +73,22 @@ impl RepairOutcome {
     fn of(self, file: &str, why: &str) -> Repaired {
         Repaired { outcome: self, files: vec![file.to_owned()], why: why.to_owned() }
     }
+}
+
+/// Who asks for a repair, and what it may do.
+#[derive(Clone, Copy)]
+pub struct RepairOrder<'a> {
+    pub by: &'a Author,
+    pub give_up: GiveUp,
+    pub backups: &'a dyn BackupCopies,
+}
+
+/// A repair in one shard.
+struct Repair<'a> {
+    history: &'a Arc<History>,
+    router: &'a ShardRouter,
+    shard: ShardId,
+    order: RepairOrder<'a>,
 }
 
 enum Found {
@@ -139,79 +162,104 @@ async fn record(
 }
 
 impl History {
-    /// Repairs a file, after checking that it is lost. Any replica can put it back; everything else
-    /// is up to the leader. Returns `None` if this node can do nothing about such a file.
+    /// Repairs a file, after checking that it is lost. Any replica can put it back from its cache;
+    /// everything else is up to the leader. Returns `None` if this node can do nothing about such a
+    /// file.
     ///
     /// # Errors
     /// The store or the shard did not answer. The repair may still take effect, and can be repeated.
     pub async fn repair(
         self: &Arc<Self>,
         router: &ShardRouter,
-        by: &Author,
         path: &str,
-        give_up: GiveUp,
+        order: RepairOrder<'_>,
     ) -> Result<Option<Repaired>, Problem> {
-        use RepairOutcome::{GivenUp, Intact, Lost, PutBack};
-        const RAW: &str = "raw events cannot be rebuilt";
-        const IN_FLEET: &str = "this replica is rebuilt by itself if another one is intact";
         let _turn = self.repairing.lock().await;
         let Some((shard, found)) = find(router, path) else { return Ok(None) };
-        if let Found::History(kept) = &found
-            && self.restore_from_cache(router, kept).await?
-        {
-            return Ok(Some(PutBack.of(&kept.file.name, "")));
+        let repair = Repair { history: self, router, shard, order };
+        match found {
+            Found::History(kept) if repair.put_back_from_cache(&kept).await? => {
+                Ok(Some(RepairOutcome::PutBack.of(&kept.file.name, "")))
+            }
+            _ if !led(router).contains(&shard) => Ok(None),
+            Found::History(kept) => repair.history_file(&kept).await.map(Some),
+            Found::Own(name) => repair.own_file(&own_file(shard, &name)).await.map(Some),
         }
-        if !led(router).contains(&shard) {
-            return Ok(None);
-        }
-        let name = match found {
-            Found::History(kept) if !self.is_lost(router, shard, &kept).await? => {
-                return Ok(Some(Intact.of(&kept.file.name, "")));
-            }
-            Found::History(kept) if kept.file.is_raw() => kept.file.name.clone(),
-            Found::History(kept) if give_up == GiveUp::RawEvents => {
-                return Ok(Some(Lost.of(&kept.file.name, &has_windows(&kept.file.name))));
-            }
-            Found::History(kept) => {
-                let by = Some(by).filter(|_| give_up == GiveUp::Anything);
-                return self.replace_lost(router, shard, &kept.file, by).await.map(Some);
-            }
-            Found::Own(name) => {
-                let name = own_file(shard, &name);
-                if let Some(refusal) = check_own(router, shard, &name).await? {
-                    return Ok(Some(refusal));
-                }
-                name
-            }
-        };
-        if give_up == GiveUp::Nothing {
-            let is_replicated =
-                name.starts_with(&own_file(shard, "")) && !other_replicas(router, shard).is_empty();
-            return Ok(Some(Lost.of(&name, if is_replicated { IN_FLEET } else { RAW })));
-        }
-        // While it is still open, it would pass for readable.
-        self.open_events.forget(&name);
-        let record = record(router, by, shard, &name).map_err(|problem| problem.detail);
-        self.give_up_after(router, shard, &name, record).await.map_err(unavailable)?;
-        self.forget_failures(&name);
-        Ok(Some(GivenUp.of(&name, RAW)))
     }
 
-    /// Uploads the cached copy of a file, if there is one and the store has lost it.
-    async fn restore_from_cache(
-        &self,
-        router: &ShardRouter,
-        kept: &KeptFile,
-    ) -> Result<bool, Problem> {
-        let Some(store) = self.store.as_ref().filter(|_| kept.is_stored()) else {
-            return Ok(false);
-        };
-        let file = &kept.file;
-        if store.kept(file).is_none() || store.check(file).await.map_err(unavailable)?.is_ok() {
-            return Ok(false);
+    /// Whether a repair runs on this node, whose staged files must stay.
+    pub(super) fn is_repairing(&self) -> bool {
+        self.repairing.try_lock().is_err()
+    }
+}
+
+impl Repair<'_> {
+    async fn history_file(&self, kept: &Arc<KeptFile>) -> Result<Repaired, Problem> {
+        let name = &kept.file.name;
+        if !self.history.is_lost(self.router, self.shard, kept).await? {
+            return Ok(RepairOutcome::Intact.of(name, ""));
         }
-        let put = self.put_back(store, router, file).await.map(|(_, put)| put);
-        Ok(put.transpose().map_err(unavailable)?.is_some())
+        let from_backup = self.put_back_from_backup(kept).await;
+        if from_backup == Ok(true) {
+            return Ok(RepairOutcome::PutBack.of(name, ""));
+        }
+        let mut repaired = match (kept.file.is_raw(), self.order.give_up) {
+            (true, GiveUp::Nothing) => RepairOutcome::Lost.of(name, RAW),
+            (true, _) => self.give_up_events(name).await?,
+            (false, GiveUp::RawEvents) => RepairOutcome::Lost.of(name, &has_windows(name)),
+            (false, _) => Box::pin(self.replace_lost(kept)).await?,
+        };
+        if let (RepairOutcome::Lost, Err(why)) = (repaired.outcome, from_backup) {
+            repaired.why = format!("{}; a backup may have it, but {why}", repaired.why);
+        }
+        Ok(repaired)
+    }
+
+    /// Like [`Self::history_file`], for a file of raw events in the shard's own directory.
+    async fn own_file(&self, name: &str) -> Result<Repaired, Problem> {
+        const IN_FLEET: &str = "this replica is rebuilt by itself if another one is intact";
+        if let Some(refusal) = check_own(self.router, self.shard, name).await? {
+            return Ok(refusal);
+        }
+        if self.order.give_up != GiveUp::Nothing {
+            return self.give_up_events(name).await;
+        }
+        let is_alone = other_replicas(self.router, self.shard).is_empty();
+        Ok(RepairOutcome::Lost.of(name, if is_alone { RAW } else { IN_FLEET }))
+    }
+
+    async fn give_up_events(&self, name: &str) -> Result<Repaired, Problem> {
+        let Self { history, router, shard, order } = *self;
+        // While it is still open, it would pass for readable.
+        history.open_events.forget(name);
+        let record = record(router, order.by, shard, name).map_err(|problem| problem.detail);
+        let given_up = history.give_up_after(router, shard, name, order.backups, record);
+        given_up.await.map_err(unavailable)?;
+        history.forget_failures(name);
+        Ok(RepairOutcome::GivenUp.of(name, RAW))
+    }
+
+    /// Proposes a change of the shard's files, provided that its state passes `check` just before.
+    async fn propose(
+        &self,
+        what: Move,
+        contents: &[Vec<u8>],
+        check: impl FnOnce(&ShardState) -> Result<(), Problem> + Send + 'static,
+    ) -> Result<(), Problem> {
+        let Self { history, router, shard, .. } = *self;
+        if !router.agreed().state().all_read(what.format()) {
+            return Err(unavailable(UPGRADE_FIRST));
+        }
+        let _moves = history.lock_moves(shard).await;
+        if !contents.is_empty() && !router.local().has_room_for(MOVE_BYTES_MAX) {
+            let why = format!("the disk of the leader of shard {shard} has no room for the files");
+            return Err(unavailable(why));
+        }
+        let number = look(router, shard, |state| check(state).map(|()| state.moves())).await??;
+        if !apply(router, shard, &HistoryEntry { number, what }, contents).await {
+            return Err(unavailable(format!("shard {shard} has not confirmed it: try again")));
+        }
+        Ok(())
     }
 }
 

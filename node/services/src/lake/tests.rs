@@ -12,6 +12,7 @@ mod maintenance;
 mod minority;
 mod no_metadata;
 pub(super) mod presence;
+mod repair;
 mod sweeps;
 mod uploads;
 
@@ -63,6 +64,11 @@ impl Node {
         Box::pin(Self::start(store, 1, None)).await
     }
 
+    /// Like [`Self::alone`], with other settings.
+    async fn alone_with(store: &Path, configure: impl FnOnce(&mut Config)) -> Self {
+        Box::pin(Self::start_with(store, 1, None, configure, |_| ())).await
+    }
+
     /// Starts two nodes. The first has the only replica of shard 0, the second that of shard 1.
     pub async fn pair(store: &Path) -> Vec<Self> {
         let peers = [free_address(), free_address()];
@@ -90,7 +96,8 @@ impl Node {
     async fn trio_with(store: &Path, prepare: &dyn Fn(&ShardRouter)) -> Vec<Self> {
         let peers = [free_address(), free_address(), free_address()];
         let options = |at: usize| ClusterOptions { replication: Some(3), ..member(at, &peers) };
-        let start = |at: usize| Box::pin(Self::start_with(store, 1, Some(options(at)), prepare));
+        let start =
+            |at: usize| Box::pin(Self::start_with(store, 1, Some(options(at)), |_| (), prepare));
         let mut nodes = join_all((0..3).map(start)).await;
         let position = |node: &Self| {
             let cluster = node.router.cluster().filter(|its| its.connected().len() == 3)?;
@@ -103,7 +110,7 @@ impl Node {
     }
 
     async fn start(store: &Path, shards: u16, member: Option<ClusterOptions>) -> Self {
-        Box::pin(Self::start_with(store, shards, member, |_| ())).await
+        Box::pin(Self::start_with(store, shards, member, |_| (), |_| ())).await
     }
 
     /// Like [`Self::start`]. `prepare` runs before the history service is opened.
@@ -111,6 +118,7 @@ impl Node {
         store: &Path,
         shards: u16,
         member: Option<ClusterOptions>,
+        configure: impl FnOnce(&mut Config),
         prepare: impl FnOnce(&ShardRouter),
     ) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
@@ -119,6 +127,7 @@ impl Node {
         config.cluster.shards = shards;
         config.dedup.memory = ByteSize::mib(16);
         (config.lake.url, config.lake.raw) = (store.display().to_string(), ByteSize(0));
+        configure(&mut config);
         let (options, waiting) = (node_options(&config, &machine), watch::Sender::default());
         let starting = async {
             match member {
@@ -178,7 +187,7 @@ impl Node {
             retention_day_ms: None,
             dedup_horizon_ms: DAY_MS,
         };
-        let (keys, ids) = (keys.expect("a tenant"), GeneratedIds::Random(1));
+        let (keys, ids) = (keys.expect("a tenant"), GeneratedIds::Random(time_ms as u128));
         let mut encoder = BatchEncoder::new(router.shards(), tenant, definitions, keys, times, ids)
             .keeping_raw(true)
             .following_people(true);

@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::losses::Losses;
 use tallymesh_lake::is_whole;
@@ -16,6 +18,19 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
 use super::{History, apply, look};
+
+/// The history files in the backups of a cluster.
+pub trait BackupCopies: Send + Sync {
+    /// Returns a copy whose digest is right, or `None` if there is none.
+    ///
+    /// # Errors
+    /// There may be one, but the backups cannot be read now.
+    fn copy_of<'a>(
+        &'a self,
+        shard: ShardId,
+        file: &'a HistoryFile,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, String>>;
+}
 
 /// Returns the name shown to operators for a raw-event file in a shard's own directory. Other
 /// shards may have files of the same name.
@@ -41,8 +56,7 @@ pub(super) async fn damaged_own_file(
 /// Explains why a file of windows is not given up like one of raw events.
 pub fn has_windows(file: &str) -> String {
     format!(
-        "{file} has windows: put it back from a copy of the bucket or a backup, or run `tallymesh \
-         lake repair`"
+        "{file} has windows: put it back from a copy of the bucket, or run `tallymesh lake repair`"
     )
 }
 
@@ -62,6 +76,23 @@ async fn record_loss(router: &ShardRouter, shard: ShardId, arrived_ms: i64) -> R
 /// The members that have a replica of a shard, other than this node.
 pub(super) fn other_replicas(router: &ShardRouter, shard: ShardId) -> BTreeSet<u64> {
     router.cluster().map(|cluster| cluster.other_replicas(shard)).unwrap_or_default()
+}
+
+/// Checks that no backup has a file. Once it is given up, that copy is pruned sooner or later.
+pub(super) async fn check_no_backup(
+    backups: &dyn BackupCopies,
+    shard: ShardId,
+    file: &HistoryFile,
+) -> Result<(), String> {
+    let name = &file.name;
+    match backups.copy_of(shard, file).await {
+        Ok(None) => Ok(()),
+        Ok(Some(_)) => Err(format!("a backup has {name}: run `tallymesh lake repair`")),
+        Err(why) => Err(format!(
+            "a backup may have {name}, but {why}; `tallymesh lake repair --give-up --no-backup` \
+             gives up lost files regardless"
+        )),
+    }
 }
 
 /// Checks that this node has no intact copy of a file, and that every other replica says that it
@@ -155,7 +186,8 @@ impl History {
         }
     }
 
-    /// Makes a shard that this node leads forget a file of raw events, if no replica can read it.
+    /// Makes a shard that this node leads forget a file of raw events, if no replica can read it,
+    /// and it is archived or in no backup.
     ///
     /// # Errors
     /// The file was not removed. The message tells operators why.
@@ -164,8 +196,9 @@ impl History {
         router: &ShardRouter,
         shard: ShardId,
         name: &str,
+        backups: &dyn BackupCopies,
     ) -> Result<(), String> {
-        self.give_up_after(router, shard, name, async { Ok(()) }).await
+        self.give_up_after(router, shard, name, backups, async { Ok(()) }).await
     }
 
     /// Like [`Self::give_up`]. `before` runs once it is certain that the file is lost.
@@ -174,6 +207,7 @@ impl History {
         router: &ShardRouter,
         shard: ShardId,
         name: &str,
+        backups: &dyn BackupCopies,
         before: impl Future<Output = Result<(), String>>,
     ) -> Result<(), String> {
         let own = own_file(shard, "");
@@ -213,10 +247,11 @@ impl History {
             // A deletion may get here days after the request, when the file is back and only the store
             // is away.
             let is_archived = unread.restore.is_some();
-            if !is_archived
-                && !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)?
-            {
-                return Err(unread.why);
+            if !is_archived {
+                if !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)? {
+                    return Err(unread.why);
+                }
+                check_no_backup(backups, shard, &kept.file).await?;
             }
             check_no_copy(self, router, shard, &kept.file).await?;
         }

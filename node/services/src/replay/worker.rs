@@ -44,6 +44,7 @@ use super::read::{
 use super::unreadable_files::next_order;
 use super::{forgotten, overflow, uncounted};
 use crate::lake::History;
+use crate::lake::unreadable_files::BackupCopies;
 use crate::node::ids::IdGenerator;
 
 /// How often to check for work. Doubles after each failure, up to the maximum.
@@ -62,6 +63,7 @@ const REPLACED_BYTES_MAX: u64 = 256 << 20;
 pub struct Replays {
     router: ShardRouter,
     history: Arc<History>,
+    backups: Arc<dyn BackupCopies>,
     ids: Arc<IdGenerator>,
     files: FilesSeen,
     holders: HoldersSeen,
@@ -75,9 +77,22 @@ impl From<Problem> for ReplayError {
 }
 
 impl Replays {
-    pub fn new(router: ShardRouter, history: Arc<History>, ids: Arc<IdGenerator>) -> Arc<Self> {
+    pub fn new(
+        router: ShardRouter,
+        history: Arc<History>,
+        backups: Arc<dyn BackupCopies>,
+        ids: Arc<IdGenerator>,
+    ) -> Arc<Self> {
         let (files, holders) = (FilesSeen::default(), HoldersSeen::default());
-        Arc::new(Self { router, history, ids, files, holders, cooldowns: Cooldowns::default() })
+        Arc::new(Self {
+            router,
+            history,
+            backups,
+            ids,
+            files,
+            holders,
+            cooldowns: Cooldowns::default(),
+        })
     }
 
     /// Carries out orders, and surveys new metrics, until the node stops.
@@ -419,7 +434,10 @@ impl Replays {
             let unread = |why| {
                 ReplayError::Unreadable(UnreadableFile { file: file.clone(), why, is_raw: true })
             };
-            self.history.give_up(&self.router, shard, file).await.map_err(unread)?;
+            self.history
+                .give_up(&self.router, shard, file, &*self.backups)
+                .await
+                .map_err(unread)?;
         }
         let Some(waits) = order.waits.as_ref().filter(|waits| waits.shard == shard.0) else {
             return Ok(());

@@ -1,9 +1,11 @@
-//! `tallymesh lake repair` rebuilds lost files, or gives them up and has answers say so.
+//! `tallymesh lake repair` puts lost files back or rebuilds them, or gives them up and has answers say so.
 
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 use tempfile::TempDir;
 
 use super::*;
+#[cfg(feature = "lake")]
+use crate::http::backups::{at, back_up, bring};
 use crate::http::read::sql;
 
 /// Moves everything that a node has to a new store.
@@ -74,6 +76,83 @@ async fn lost_hours_and_damaged_days_are_rebuilt() {
     node.restart_with(|_| {}).await;
     let audit = node.audit(AUDITED).await;
     assert_eq!(audit["result"], "agrees", "{audit}");
+}
+
+/// The counts at every grain, and the raw events of the first day by user.
+#[cfg(feature = "lake")]
+async fn numbers_and_events(node: &TestNode) -> (Vec<Value>, Value) {
+    let mut raw = node.get(&format!("{FIRST_DAY}&group_by=user_id&limit=1000")).await;
+    assert_eq!(raw.body["receipt"]["complete"], true, "{raw:?}");
+    (numbers(node).await, raw.body["data"].take())
+}
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn minutes_and_events_come_back_from_a_backup_and_are_not_given_up_while_it_is_away() {
+    let (dir, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    let [key, url, away] = ["key", "backups", "away"].map(|name| dir.path().join(name));
+    std::fs::write(&key, "5f".repeat(32)).expect("writes");
+    node.config.backup.key_file = key.display().to_string();
+    send(&node, 0, 600).await;
+    let _store = move_to_store(&mut node).await;
+    let before = numbers_and_events(&node).await;
+    back_up(&node, json!({"url": url})).await;
+    lose(&mut node, "rollups_1m").await;
+    lose(&mut node, "events").await;
+
+    std::fs::rename(&url, &away).expect("moves");
+    assert_eq!(repair(&node, &["--give-up", "--yes"]).await.0, 1);
+    let file = node.get("/v1/lake/lost").await.body["data"][0]["file"].take();
+    let refused = node.post_json("/v1/events/give-up", &json!({"file": file})).await;
+    assert!(refused.body.to_string().contains("--no-backup"), "{refused:?}");
+    assert!(!url.exists());
+    let (code, said) = repair(&node, &["--backup", &away.display().to_string()]).await;
+    assert_eq!(code, 0, "{said}");
+    assert_eq!(numbers_and_events(&node).await, before);
+
+    lose(&mut node, "events").await;
+    let (code, said) = repair(&node, &["--give-up", "--yes", "--no-backup"]).await;
+    assert_eq!(code, 0, "{said}");
+    let listed = node.get("/v1/events?from=2026-01-01&to=2026-01-02").await;
+    assert!(listed.body["receipt"]["lost"].is_object(), "{listed:?}");
+}
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn files_beside_the_shards_come_back_from_the_last_backup_also_in_a_restored_cluster() {
+    let (backups, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    send(&node, 0, 600).await;
+    node.restart_with(|config| (config.lake.hot, config.lake.raw) = (ByteSize(0), ByteSize(0)))
+        .await;
+    for gauge in
+        ["tallymesh_shard_open_rows", "tallymesh_shard_window_bytes", "tallymesh_shard_raw_bytes"]
+    {
+        node.until(gauge, |value| value == 0.0).await;
+    }
+    let before = numbers_and_events(&node).await;
+    back_up(&node, json!({"url": backups.path()})).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut restored = at(&node, &dir.path().join("restored"));
+    bring(&node, backups.path(), &restored).await.expect("restores");
+    restored.backup.url = backups.path().display().to_string();
+    restored.backup.every = Period::ZERO;
+
+    for config in [node.config.clone(), restored] {
+        node.stop().await;
+        let all = files(Path::new(&config.node.data_dir)).into_iter();
+        let lost = all.filter(|path| path.to_string_lossy().contains("/rollups-"));
+        assert!(lost.map(|path| std::fs::remove_file(path).is_ok()).filter(|is| *is).count() >= 4);
+        node.restart_with(|own| *own = config).await;
+        assert_eq!(node.get(FIRST_DAY).await.status, 503);
+        for lost in node.get("/v1/lake/lost").await.body["data"].as_array().expect("files") {
+            let done = node.post_json("/v1/lake/repair", &json!({"file": lost["file"]})).await;
+            assert_eq!(done.body["outcome"], "put_back", "{done:?}");
+        }
+        node.restart_with(|_| {}).await;
+        assert_eq!(numbers_and_events(&node).await, before);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,7 @@ pub(super) fn verify(
     should_stop: &dyn Fn() -> bool,
 ) -> Result<(), Unknown> {
     // The state can be loaded without these files.
-    let history = manifest.windows.history.files.iter().filter_map(|kept| kept.here.as_ref());
+    let history = manifest.windows.history.contents();
     let history: BTreeSet<&str> =
         history.chain(manifest.raw.files()).map(|file| file.name.as_str()).collect();
     let (mut items, mut bytes, mut failed) = (0, 0, Vec::new());

@@ -89,7 +89,7 @@ impl ExtraKeys {
 const UNWANTED: KeyId = KeyId::MAX;
 
 /// Estimates the memory of a decoded window.
-fn decoded_bytes(values: &Accumulator) -> usize {
+pub(in crate::shard) fn decoded_bytes(values: &Accumulator) -> usize {
     /// An exact set's own fields, and each of its hashes with the room to grow.
     const SET_BYTES: usize = 64;
     const MEMBER_BYTES: usize = 16;

@@ -37,6 +37,9 @@ pub struct HistoryManifest {
     /// Superseded windows. Files refer to them by position.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub superseded: Vec<Arc<Superseded>>,
+    /// Rebuilt files that do not count yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub staged: Vec<HistoryRef>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +99,12 @@ impl HistoryManifest {
     pub fn is_none(&self) -> bool {
         self.number == 0
     }
+
+    /// The snapshot files with the content of history files; those in lists only once the lists
+    /// have been read.
+    pub fn contents(&self) -> impl Iterator<Item = &FileRef> {
+        self.files.iter().chain(&self.staged).filter_map(|kept| kept.here.as_ref())
+    }
 }
 
 /// The files are not opened here, so one that cannot be read does not stop the shard from counting.
@@ -113,6 +122,7 @@ pub(super) fn load_history(
             superseded.iter().filter_map(|place| all.get(*place as usize)).cloned().collect();
         Arc::new(KeptFile { file: file.clone(), content, superseded })
     };
+    let staged = manifest.staged.iter().map(kept).collect();
     let kept: Vec<_> = refs.iter().map(kept).collect();
     let saved_lists = manifest.saved_lists(&kept)?.into();
     let (raw, files): (Vec<_>, Vec<_>) = kept.into_iter().partition(|kept| kept.file.is_raw());
@@ -120,6 +130,7 @@ pub(super) fn load_history(
         number: *number,
         files: files.into(),
         raw: raw.into(),
+        staged,
         evicted: *evicted,
         own_gone: own_gone.clone().into(),
         lost: manifest.lost.clone(),
@@ -155,7 +166,7 @@ impl History {
         if left.is_empty() {
             return;
         }
-        let all = self.files.iter_mut().chain(&mut self.raw);
+        let all = self.files.iter_mut().chain(&mut self.raw).chain(&mut self.staged);
         for kept in all.filter(|kept| matches!(kept.content, Content::New(_))) {
             if let Some(content) = left.get(&kept.file.name) {
                 Arc::make_mut(kept).content = content.clone();
@@ -190,7 +201,7 @@ impl History {
         lists: Vec<ListRef>,
     ) -> HistoryManifest {
         let Entries { files, superseded } =
-            if lists.is_empty() { Entries::of(self.all(), left) } else { Entries::default() };
+            if lists.is_empty() { Entries::of(self.current(), left) } else { Entries::default() };
         let History { number, evicted, ref own_gone, .. } = *self;
         let own_gone = OwnGone::clone(own_gone);
         HistoryManifest {
@@ -201,6 +212,7 @@ impl History {
             own_gone,
             lost: self.lost.clone(),
             superseded,
+            staged: Entries::of(self.staged.iter(), left).files,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `tallymesh lake repair`: asks every node for its lost files, and has them repaired one by one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use reqwest::Method;
@@ -15,8 +15,8 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, Table, confirm, print_json, printable};
 
 const EXAMPLES: &str = "\
-A file is put back if a node has it in its cache. Hours are rebuilt from minutes, and days from
-hours. Minutes and raw events come back only from a backup or an older version of the object.
+A Parquet file is put back if a node's cache or a backup has it. Otherwise hours are rebuilt from
+minutes, and days from hours. Minutes and raw events then need an older version of the object.
 Run `tallymesh audit` first to find objects that are damaged rather than missing.
 
 Exits with 1 if files are still lost, or could not be checked.
@@ -27,6 +27,9 @@ Examples:
 
   Repair what can be repaired without losing anything:
     tallymesh lake repair
+
+  Take files from backups in another place than backup.url:
+    tallymesh lake repair --backup s3://offsite/tallymesh
 
   Continue without the rest:
     tallymesh lake repair --give-up";
@@ -47,6 +50,13 @@ pub struct RepairArgs {
     /// Continue without what cannot be repaired; answers that need it say so from then on
     #[arg(long)]
     give_up: bool,
+    /// Backups to take files from, as the nodes reach them [default: backup.url, or the directory
+    /// of the last backup]
+    #[arg(long, value_name = "PLACE", conflicts_with = "dry_run")]
+    backup: Option<String>,
+    /// Do not look in backups, and give files up even if one may have them
+    #[arg(long, conflicts_with_all = ["backup", "dry_run"])]
+    no_backup: bool,
     /// Do not ask for confirmation
     #[arg(long, short = 'y', requires = "give_up")]
     yes: bool,
@@ -62,6 +72,7 @@ struct Searched {
     data: Vec<File>,
     #[serde(default)]
     unchecked: Vec<String>,
+    cursor: Option<String>,
 }
 
 /// What all nodes have found.
@@ -100,6 +111,15 @@ struct Repaired {
     why: String,
 }
 
+/// What a node may do about a file.
+#[derive(Clone, Copy, Default, Serialize)]
+struct Means<'a> {
+    give_up: bool,
+    /// Older nodes refuse this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<&'a str>,
+}
+
 /// The nodes that are up.
 struct Fleet {
     nodes: Vec<Client>,
@@ -114,8 +134,9 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
         eprintln!("Not all files could be checked in {}", printable(why));
     }
     let lost = |files: &[File]| files.iter().filter(|file| file.outcome == LOST).count();
+    let backup = args.no_backup.then_some("").or(args.backup.as_deref());
     if !args.dry_run {
-        fleet.repair(&mut files, false).await;
+        fleet.repair(&mut files, Means { give_up: false, backup }).await;
     }
     if args.give_up && lost(&files) > 0 {
         if !args.yes {
@@ -124,7 +145,7 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
                 "Lost files will be given up for good: putting them back will have no effect.",
             )?;
         }
-        fleet.repair(&mut files, true).await;
+        fleet.repair(&mut files, Means { give_up: true, backup }).await;
     }
     print(&files, args.output.format)?;
     let unrepaired = files.iter().any(|file| [LOST, FAILED].contains(&file.outcome.as_str()));
@@ -136,7 +157,7 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
             let why = "some files could not be checked: run this again once the cause is gone";
             return Err(CliError::Failed(why.to_owned()));
         }
-        // A search lists only so many.
+        // A repair may have come across a damaged file that was not known.
         false if !files.is_empty() && !fleet.search().await?.is_empty() => "run this again",
         false => {
             eprintln!("No file is missing. `tallymesh audit` also finds damaged ones.");
@@ -149,7 +170,7 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
 /// Has a file repaired by whichever node can be reached and can do so. Returns whether one has.
 pub async fn try_repair(server: &ServerArgs, file: &str) -> Result<bool, CliError> {
     for node in Fleet::of(server).await?.nodes {
-        if ask(&node, file, false)
+        if ask(&node, file, Means::default())
             .await
             .is_ok_and(|done| matches!(&*done.outcome, "put_back" | "rebuilt"))
         {
@@ -159,8 +180,9 @@ pub async fn try_repair(server: &ServerArgs, file: &str) -> Result<bool, CliErro
     Ok(false)
 }
 
-async fn ask(node: &Client, file: &str, give_up: bool) -> Result<Repaired, CliError> {
-    let body = json!({"file": file, "give_up": give_up});
+async fn ask(node: &Client, file: &str, means: Means<'_>) -> Result<Repaired, CliError> {
+    let mut body = json!(means);
+    body["file"] = json!(file);
     node.json(node.send(node.request(Method::POST, "/v1/lake/repair").json(&body)).await?).await
 }
 
@@ -205,52 +227,89 @@ impl Fleet {
     async fn search_once(&self) -> Result<Found, CliError> {
         let (mut files, mut shards, mut unchecked) = (Vec::new(), BTreeSet::new(), Vec::new());
         for (leader, node) in self.nodes.iter().enumerate() {
-            let response = node.send(node.request(Method::GET, "/v1/lake/lost")).await?;
-            let found: Searched = node.json(response).await?;
-            shards.extend(found.shards);
-            unchecked.extend(found.unchecked);
-            let lost = |file| File { leader, outcome: LOST.to_owned(), ..file };
-            files.extend(found.data.into_iter().map(lost));
+            let mut cursor = None;
+            loop {
+                let query = Vec::from_iter(cursor.map(|cursor: String| ("cursor", cursor)));
+                let request = node.request(Method::GET, "/v1/lake/lost").query(&query);
+                let found: Searched = node.json(node.send(request).await?).await?;
+                shards.extend(found.shards);
+                unchecked.extend(found.unchecked);
+                let lost = |file| File { leader, outcome: LOST.to_owned(), ..file };
+                files.extend(found.data.into_iter().map(lost));
+                cursor = found.cursor;
+                if cursor.is_none() {
+                    break;
+                }
+            }
         }
         if shards.len() + unchecked.len() < self.shards {
             let why = "some shards have no leader, or have just got another one: try again";
             return Err(CliError::Unknown(why.to_owned()));
         }
+        // A shard that has got another leader between two pages is listed twice.
+        let by_name = BTreeMap::from_iter(files.into_iter().map(|file| (file.name.clone(), file)));
+        let mut files = Vec::from_iter(by_name.into_values());
         files.sort_by_key(|file| file.grain);
         Ok(Found { files, unchecked })
     }
 
     /// Repairs the files that are lost, and notes their outcomes.
-    async fn repair(&self, files: &mut [File], give_up: bool) {
-        let what = if give_up { "Giving up" } else { "Repairing" };
-        let mut progress =
-            Progress::new(what, Some(files.len() as u64), Unit::Events).counting("files");
-        for at in 0..files.len() {
-            progress.update(at as u64, at as u64);
-            if files[at].outcome != LOST {
-                continue;
-            }
-            let done =
-                self.repair_one(&files[at], give_up).await.unwrap_or_else(|error| Repaired {
-                    outcome: FAILED.to_owned(),
-                    files: vec![files[at].name.clone()],
-                    why: error.to_string(),
-                });
-            for file in files.iter_mut().filter(|file| done.files.contains(&file.name)) {
-                (file.outcome, file.why) = (done.outcome.clone(), done.why.clone());
-            }
+    async fn repair(&self, files: &mut [File], means: Means<'_>) {
+        // All caches come first, because a leader rebuilds or gives up several files together.
+        if self.nodes.len() > 1 && !means.give_up {
+            let ask_others = async |file: &File| self.ask_others(file, means).await;
+            for_each_lost("Asking replicas", files, ask_others).await;
         }
-        progress.finish();
+        let ask_leader = async |file: &File| {
+            let done = ask(&self.nodes[file.leader], &file.name, means).await;
+            Some(done.unwrap_or_else(|error| Repaired {
+                outcome: FAILED.to_owned(),
+                files: vec![file.name.clone()],
+                why: error.to_string(),
+            }))
+        };
+        let what = if means.give_up { "Giving up" } else { "Repairing" };
+        for_each_lost(what, files, ask_leader).await;
     }
 
-    /// Asks the leader last, because another node may have the file in its cache.
-    async fn repair_one(&self, file: &File, give_up: bool) -> Result<Repaired, CliError> {
+    /// Asks the nodes other than the leader, which may have the file in their caches. One that
+    /// fails holds up nobody: the leader gives up nothing that a replica still has.
+    async fn ask_others(&self, file: &File, means: Means<'_>) -> Option<Repaired> {
         for (_, node) in self.nodes.iter().enumerate().filter(|(at, _)| *at != file.leader) {
-            match ask(node, &file.name, give_up).await {
+            match ask(node, &file.name, means).await {
+                Ok(done) => return Some(done),
                 Err(CliError::Refused(problem)) if problem.code == ErrorCode::NotFound => {}
-                done => return done,
+                Err(error) => eprintln!("{}", printable(&format!("{}: {error}", file.name))),
             }
         }
-        ask(&self.nodes[file.leader], &file.name, give_up).await
+        None
     }
 }
+
+/// Makes one attempt at each lost file, and notes the outcome. An answer may be about several
+/// files, which are then not tried again.
+async fn for_each_lost(
+    what: &'static str,
+    files: &mut [File],
+    attempt: impl AsyncFn(&File) -> Option<Repaired>,
+) {
+    let mut progress =
+        Progress::new(what, Some(files.len() as u64), Unit::Events).counting("files");
+    let places: HashMap<String, usize> = files.iter().map(|of| of.name.clone()).zip(0..).collect();
+    let mut is_answered = vec![false; files.len()];
+    for at in 0..files.len() {
+        progress.update(at as u64, at as u64);
+        if files[at].outcome != LOST || is_answered[at] {
+            continue;
+        }
+        let Some(done) = attempt(&files[at]).await else { continue };
+        for &place in done.files.iter().filter_map(|name| places.get(name)) {
+            (files[place].outcome, files[place].why) = (done.outcome.clone(), done.why.clone());
+            is_answered[place] = true;
+        }
+    }
+    progress.finish();
+}
+
+#[cfg(test)]
+mod tests;

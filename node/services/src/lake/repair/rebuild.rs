@@ -1,154 +1,243 @@
 //! Replaces lost files of windows by what the next finer grain has of them. The log has their number
 //! of events, which proves whether that is everything.
+//!
+//! What does not fit into memory is staged through the log, a file at a time. The last entry swaps
+//! all of it in, so no reader sees half a repair.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::losses::Losses;
-use tallymesh_lake::windows::rebuild::Rebuilt;
+use tallymesh_lake::windows::rebuild::{Rebuilt, Replacing};
 use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_REPAIR;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::lost::{Missing, Remains};
+use tallymesh_storage::shard::lost::{Missing, Rebuilding, Remains};
+use tallymesh_storage::windows::KeptFile;
 
-use super::{RepairOutcome, Repaired, blocking, look, record, unavailable};
-use crate::lake::unreadable_files::check_no_copy;
-use crate::lake::{FeedError, Feeder, History, apply, name_dimensions};
+use super::{
+    GiveUp, Repair, RepairOutcome, Repaired, UPGRADE_FIRST, blocking, look, record, unavailable,
+};
+use crate::lake::unreadable_files::{check_no_backup, check_no_copy};
+use crate::lake::{FeedError, Feeder, MOVE_BYTES_MAX, Unopened, name_dimensions};
 
-/// Maximum size of the lost files that are rebuilt together, in bytes. Parts of the same windows
-/// shrink when they become one file, which has to fit into a log entry.
-const LOST_BYTES_MAX: u64 = 2 * ENTRY_FILES_BYTES_MAX as u64;
-const TOO_LARGE: &str = "too much is lost of the same time to rebuild it, although finer windows \
-                         may have it all: put some of the files back from a backup, and try again";
+/// Memory for the windows of one step, in bytes. As much again may wait to be written.
+const FOUND_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 32 << 20 };
+/// Maximum number of files that one repair stages. The manifest of each snapshot lists them all.
+const STAGED_FILES_MAX: usize = 2_048;
 /// Maximum wait for one file of the windows that are left.
 const FILE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Why windows were not rebuilt.
+/// Why a rebuild has stopped.
 enum Obstacle {
-    /// Another file that is needed is lost too.
-    Lost(HistoryFile),
-    Permanent(&'static str),
-    Transient(Problem),
+    /// This file of the finer grain is lost too.
+    FinerLost(String),
+    Failed(Problem),
 }
 
 impl From<Problem> for Obstacle {
     fn from(problem: Problem) -> Self {
-        Self::Transient(problem)
+        Self::Failed(problem)
     }
 }
 
-impl History {
+/// The rebuild of a lost file, and of those that share windows with it.
+struct Rebuild<'a> {
+    repair: &'a Repair<'a>,
+    first: &'a HistoryFile,
+    rebuilding: Rebuilding,
+    feeder: Feeder,
+    /// Names of the files that were put back on the way.
+    put_back: BTreeSet<String>,
+    unwritten: Rebuilt,
+    staged: Vec<HistoryFile>,
+}
+
+impl Repair<'_> {
     /// Rebuilds a lost file, and those that share windows with it. Unless that finds all their
     /// events, they are only replaced if somebody gives them up.
-    pub(super) async fn replace_lost(
-        self: &Arc<Self>,
-        router: &ShardRouter,
-        shard: ShardId,
-        first: &HistoryFile,
-        given_up_by: Option<&Author>,
-    ) -> Result<Repaired, Problem> {
+    pub(super) async fn replace_lost(&self, first: &Arc<KeptFile>) -> Result<Repaired, Problem> {
+        let Self { history, router, shard, .. } = *self;
         if !router.agreed().state().all_read(FORMAT_REPAIR) {
-            let why = "some nodes are of an older version: upgrade them first";
-            return Ok(RepairOutcome::Lost.of(&first.name, why));
+            return Ok(RepairOutcome::Lost.of(&first.file.name, UPGRADE_FIRST));
         }
-        let swapped_index = look(router, shard, ShardState::swapped_index).await?;
-        let mut lost = vec![first.clone()];
-        let mut feeder = Feeder::new(self, router, FILE_TIMEOUT);
-        let (written, obstacle) = loop {
-            match self.rebuild(router, &mut feeder, shard, &lost).await {
-                Ok(written) => break (written, None),
-                Err(Obstacle::Permanent(why)) => break (None, Some(why)),
-                Err(Obstacle::Lost(other)) if other.grain == first.grain => lost.push(other),
-                Err(Obstacle::Lost(_)) => {
-                    let why = "a file of its finer windows is lost too";
-                    return Ok(RepairOutcome::Lost.of(&first.name, why));
-                }
-                Err(Obstacle::Transient(problem)) => return Err(problem),
-            }
+        let mut rebuild = Rebuild {
+            repair: self,
+            first: &first.file,
+            rebuilding: Rebuilding::new(first, FOUND_BYTES_MAX),
+            feeder: Feeder::new(history, router, FILE_TIMEOUT),
+            put_back: BTreeSet::new(),
+            unwritten: Rebuilt::default(),
+            staged: Vec::new(),
         };
-        drop(feeder);
-        let (content, file) = written.map(|Written { bytes, file }| (bytes, file)).unzip();
-        let files = Vec::from_iter(lost.iter().map(|file| file.name.clone()));
-        let found = file.as_ref().map_or(0, |file| file.events);
-        let had: u64 = lost.iter().map(|file| file.events).sum();
-        let (outcome, why) = if found == had {
-            (RepairOutcome::Rebuilt, String::new())
-        } else {
-            let counted = || format!("finer windows have {found} of {had} events");
-            let why = obstacle.map_or_else(counted, str::to_owned);
-            let Some(by) = given_up_by else {
-                return Ok(Repaired { outcome: RepairOutcome::Lost, files, why });
-            };
-            for file in &lost {
-                check_no_copy(self, router, shard, file).await.map_err(unavailable)?;
+        let repaired = match rebuild.find_windows().await {
+            Ok(()) => rebuild.replace().await,
+            Err(Obstacle::FinerLost(name)) => {
+                let why = format!("it needs {name}, which is lost too");
+                Ok(rebuild.outcome(RepairOutcome::Lost, why))
             }
-            record_loss(router, by, shard, &lost).await?;
-            (RepairOutcome::GivenUp, why)
+            Err(Obstacle::Failed(problem)) => Err(problem),
         };
-        let _moves = self.lock_moves(shard).await;
-        let (number, swapped_now) =
-            look(router, shard, |state| (state.moves(), state.swapped_index())).await?;
-        let entry = HistoryEntry { number, what: Move::ReplaceLost { names: files.clone(), file } };
-        // A replay may have replaced some of the windows that were read.
-        if swapped_now != swapped_index || !apply(router, shard, &entry, content.as_slice()).await {
-            return Err(unavailable(format!("shard {shard} has not confirmed it: try again")));
+        if let Ok(Some(entry)) = look(router, shard, ShardState::dropping_staged).await {
+            // If this fails, maintenance drops them.
+            let _ = self.propose(entry.what, &[], |_| Ok(())).await;
         }
-        files.iter().for_each(|name| self.forget_failures(name));
-        tracing::warn!(%shard, ?files, had, found, "replaced lost files of windows, as requested");
-        Ok(Repaired { outcome, files, why })
+        repaired
     }
+}
 
-    /// Writes what the finer grain has of some files, which is read an hour or a day at a time.
-    async fn rebuild(
-        &self,
-        router: &ShardRouter,
-        feeder: &mut Feeder,
-        shard: ShardId,
-        lost: &[HistoryFile],
-    ) -> Result<Option<Written>, Obstacle> {
-        let first = lost[0].clone();
-        if first.grain == Grain::Minute {
-            return Err(Obstacle::Permanent("minutes cannot be rebuilt"));
-        }
-        if lost.iter().map(|file| file.bytes).sum::<u64>() > LOST_BYTES_MAX {
-            return Err(Obstacle::Permanent(TOO_LARGE));
-        }
-        let from_ms = lost.iter().map(|file| file.from_ms).fold(i64::MAX, i64::min);
-        let to_ms = lost.iter().map(|file| file.to_ms).fold(i64::MIN, i64::max);
-        let mut rebuilt = Rebuilt::default();
-        for start_ms in (from_ms..to_ms).step_by(first.grain.ms() as usize) {
-            let files = lost.to_vec();
-            let remains = look(router, shard, move |state| state.remains(&files, start_ms)).await?;
-            let Some(Remains { finer, own, missing }) = remains else { continue };
+impl Rebuild<'_> {
+    /// Reads the finer grain step by step, and stages what does not fit into memory.
+    async fn find_windows(&mut self) -> Result<(), Obstacle> {
+        let Repair { router, shard, .. } = *self.repair;
+        loop {
+            let rebuilding = self.rebuilding.clone();
+            let remains = look(router, shard, move |state| rebuilding.remains(state)).await?;
+            let Some(Remains { finer, own, missing }) = remains else { return Ok(()) };
+            let (own_files, feeder) = (own.files().to_vec(), &mut self.feeder);
             let missing = async {
                 let missing = feeder.fold(finer, Wants::ALL, missing, Missing::add).await?;
                 feeder.fold(own, Wants::ALL, missing, Missing::subtract).await
             };
             match missing.await {
-                Ok(missing) => rebuilt.add(start_ms, missing.into_windows()),
-                Err(FeedError::Unopened(of)) if self.is_lost(router, shard, &of.kept).await? => {
-                    return Err(Obstacle::Lost(of.kept.file.clone()));
-                }
+                Ok(missing) => self.unwritten.add(self.rebuilding.advance(missing)),
+                Err(FeedError::Unopened(unopened)) => self.get_past(unopened, &own_files).await?,
                 Err(error) => return Err(unavailable(error.to_string()).into()),
             }
+            if self.unwritten.bytes() >= FOUND_BYTES_MAX {
+                let files = self.write().await?;
+                self.stage(files).await?;
+            }
         }
-        let (index, mut names) =
+    }
+
+    /// Prepares another attempt at a step that could not open a file. The step's other files of the
+    /// same grain are checked too, or each lost one would cost an attempt.
+    async fn get_past(
+        &mut self,
+        Unopened { kept, why, .. }: Unopened,
+        own_files: &[Arc<KeptFile>],
+    ) -> Result<(), Obstacle> {
+        let Repair { history, router, shard, .. } = *self.repair;
+        if self.put_back.contains(&kept.file.name) || !history.is_lost(router, shard, &kept).await?
+        {
+            return Err(unavailable(why).into());
+        }
+        self.do_without(&kept).await?;
+        for other in own_files.iter().filter(|other| other.file.name != kept.file.name) {
+            if !self.feeder.has(other) && history.is_lost(router, shard, other).await? {
+                self.do_without(other).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts another lost file back, or else rebuilds it along with the first.
+    async fn do_without(&mut self, kept: &Arc<KeptFile>) -> Result<(), Obstacle> {
+        let (repair, name) = (self.repair, &kept.file.name);
+        if repair.put_back_from_cache(kept).await?
+            || repair.put_back_from_backup(kept).await == Ok(true)
+        {
+            self.put_back.insert(name.clone());
+            // It may have read ahead while the file was still lost.
+            self.feeder = Feeder::new(repair.history, repair.router, FILE_TIMEOUT);
+        } else if kept.file.grain != self.first.grain {
+            return Err(Obstacle::FinerLost(name.clone()));
+        } else if !self.rebuilding.add(kept) {
+            return Err(unavailable(format!("{name} was lost during the repair: try again")).into());
+        }
+        Ok(())
+    }
+
+    /// Writes the windows that are in no file yet.
+    async fn write(&mut self) -> Result<Vec<Written>, Problem> {
+        let Repair { router, shard, .. } = *self.repair;
+        let (applied_index, mut names) =
             look(router, shard, |state| (state.applied_index(), state.dimension_names())).await?;
         name_dimensions(router, shard, &mut names).await.map_err(unavailable)?;
-        let written = blocking(move || rebuilt.write(&first, &names, shard, index)).await?;
-        match written.map_err(|error| unavailable(error.to_string()))? {
-            Some(written) if written.bytes.len() > ENTRY_FILES_BYTES_MAX => {
-                Err(Obstacle::Permanent(TOO_LARGE))
+        let (lost, bytes_max) = (self.first.clone(), ENTRY_FILES_BYTES_MAX);
+        let replacing = Replacing { lost, names, shard, applied_index, bytes_max };
+        let unwritten = std::mem::take(&mut self.unwritten);
+        let written = blocking(move || unwritten.write(&replacing)).await?;
+        written.map_err(|error| unavailable(error.to_string()))
+    }
+
+    async fn stage(&mut self, files: Vec<Written>) -> Result<(), Problem> {
+        for Written { bytes, file } in files {
+            if self.staged.len() == STAGED_FILES_MAX {
+                return Err(unavailable(
+                    "too much is lost of the same time to rebuild it: put some of the files back",
+                ));
             }
-            written => Ok(written),
+            // A nearly full disk has history deleted, and soon refuses events.
+            if self.repair.history.disk_budget.spare_bytes() < MOVE_BYTES_MAX {
+                let why = "the disk of the shard's leader has no room for the rebuilt files";
+                return Err(unavailable(why));
+            }
+            let what = Move::Stage { file: file.clone() };
+            self.repair.propose(what, &[bytes], self.is_current()).await?;
+            self.staged.push(file);
+            let (shard, staged) = (self.repair.shard, self.staged.len());
+            tracing::info!(%shard, lost = self.first.name, staged, "staged a rebuilt file");
         }
+        Ok(())
+    }
+
+    /// Swaps the new files in for the lost ones, if they have all events or the rest is given up.
+    async fn replace(&mut self) -> Result<Repaired, Problem> {
+        let Repair { history, router, shard, order } = *self.repair;
+        let mut files = self.write().await?;
+        let rebuilt = self.staged.iter().chain(files.iter().map(|written| &written.file));
+        let found: u64 = rebuilt.map(|file| file.events).sum();
+        let had: u64 = self.rebuilding.files().map(|file| file.events).sum();
+        let why = match self.first.grain {
+            Grain::Minute => "minutes cannot be rebuilt".to_owned(),
+            _ => format!("finer windows have {found} of {had} events"),
+        };
+        let repaired = match order.give_up {
+            _ if found == had => self.outcome(RepairOutcome::Rebuilt, String::new()),
+            GiveUp::Anything => self.outcome(RepairOutcome::GivenUp, why),
+            _ => return Ok(self.outcome(RepairOutcome::Lost, why)),
+        };
+        let (content, file) = files.pop().map(|Written { bytes, file }| (bytes, file)).unzip();
+        self.stage(files).await?;
+        if found != had {
+            let lost = Vec::from_iter(self.rebuilding.files().cloned());
+            for file in &lost {
+                check_no_copy(history, router, shard, file).await.map_err(unavailable)?;
+                check_no_backup(order.backups, shard, file).await.map_err(unavailable)?;
+            }
+            // A recorded loss stays, even if the files do.
+            look(router, shard, self.is_current()).await??;
+            record_loss(router, order.by, shard, &lost).await?;
+        }
+        let staged = self.staged.iter().map(|file| file.name.clone()).collect();
+        let what = Move::ReplaceLost { names: repaired.files.clone(), staged, file };
+        self.repair.propose(what, content.as_slice(), self.is_current()).await?;
+        repaired.files.iter().for_each(|name| history.forget_failures(name));
+        let files = &repaired.files;
+        tracing::warn!(%shard, ?files, had, found, "replaced lost files of windows, as requested");
+        Ok(repaired)
+    }
+
+    /// Returns a check that the windows which were found are still those of the lost files.
+    fn is_current(&self) -> impl FnOnce(&ShardState) -> Result<(), Problem> + Send + use<> {
+        let rebuilding = self.rebuilding.clone();
+        let why = "a replay, a deletion or the retention has changed the lost files: try again";
+        move |state| rebuilding.is_current(state).then_some(()).ok_or_else(|| unavailable(why))
+    }
+
+    fn outcome(&self, outcome: RepairOutcome, why: String) -> Repaired {
+        let files = self.rebuilding.files().map(|file| file.name.clone()).collect();
+        Repaired { outcome, files, why }
     }
 }
 

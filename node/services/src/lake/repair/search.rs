@@ -3,7 +3,7 @@
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use tallymesh_actors::ShardRouter;
-use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{Grain, rfc3339};
 use tallymesh_storage::shard::ShardState;
@@ -15,20 +15,23 @@ use crate::lake::store::{Failures, Store};
 use crate::lake::unreadable_files::{damaged_own_file, other_replicas};
 use crate::lake::{History, StoreListing, led};
 
-/// Maximum number of lost files that are listed for one shard.
-const LISTED_FILES_MAX: usize = 1_000;
+/// Number of lost files at which a page ends.
+const PAGE_FILES: usize = if cfg!(test) { 2 } else { 1_000 };
 /// Number of files that are checked at once.
 const CHECKS_AT_ONCE: usize = 4;
 
 /// The lost files of the shards that a node leads.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub struct LostFiles {
-    /// The shards that were searched completely.
+    /// The shards whose search has ended with this page, and without a failure.
     pub shards: Vec<u16>,
-    /// Up to about 1,000 files of each shard, the finest grain first.
+    /// Up to about 1,000 files, by shard and name.
     pub data: Vec<MissingFile>,
     /// One reason for each shard of which some files could not be checked.
     pub unchecked: Vec<String>,
+    /// Pass it as `cursor` for the next page. Null on the last one.
+    #[schema(required)]
+    pub cursor: Option<String>,
 }
 
 /// A file that is missing or damaged.
@@ -47,15 +50,29 @@ pub struct MissingFile {
     pub to: Option<String>,
 }
 
+/// Reads a cursor: the shard and the name of the last file that was listed.
+fn parse_cursor(cursor: &str) -> Result<(ShardId, &str), Problem> {
+    let place = cursor.split_once(':');
+    place.and_then(|(shard, name)| Some((ShardId(shard.parse().ok()?), name))).ok_or_else(|| {
+        Problem::new(ErrorCode::BadParameter, "`cursor` must come from an earlier page")
+            .field("cursor")
+    })
+}
+
 impl History {
     /// Searches the shards that this node leads. Files on its disk are all read. Of those in the
     /// store, only the ones that are not listed there or have failed before are.
     ///
     /// # Errors
-    /// A shard or the store does not answer, or it is the wrong store.
-    pub async fn lost_files(&self, router: &ShardRouter) -> Result<LostFiles, Problem> {
+    /// The cursor is invalid, a shard or the store does not answer, or it is the wrong store.
+    pub async fn lost_files(
+        &self,
+        router: &ShardRouter,
+        cursor: Option<&str>,
+    ) -> Result<LostFiles, Problem> {
+        let after = cursor.map(parse_cursor).transpose()?.unwrap_or((ShardId(0), ""));
         let (mut found, mut listing) = (LostFiles::default(), StoreListing::default());
-        for shard in led(router) {
+        for shard in led(router).into_iter().filter(|shard| *shard >= after.0) {
             let all =
                 |state: &ShardState| state.kept_files().cloned().partition(|of| of.is_stored());
             let (stored, mut doubtful): (Vec<_>, Vec<_>) = look(router, shard, all).await?;
@@ -69,7 +86,8 @@ impl History {
                         || listed.has(name).map_err(|why| failures.note(why)) == Ok(false)
                 }));
             }
-            doubtful.sort_by_key(|kept| (kept.file.is_raw(), kept.file.grain, kept.file.from_ms));
+            doubtful.retain(|kept| (shard, kept.file.name.as_str()) > after);
+            doubtful.sort_by(|one, other| one.file.name.cmp(&other.file.name));
             let checks = Vec::from_iter(doubtful.iter().map(|kept| async move {
                 let file = &kept.file;
                 let is_lost = self.is_found_lost(router, shard, kept, failures).await?;
@@ -81,23 +99,26 @@ impl History {
                 }))
             }));
             let mut checks = stream::iter(checks).buffered(CHECKS_AT_ONCE);
-            let full = found.data.len() + LISTED_FILES_MAX;
-            while found.data.len() < full
-                && let Some(missing) = checks.try_next().await?
+            while found.cursor.is_none()
+                && let Some(checked) = checks.try_next().await?
             {
-                found.data.extend(missing);
+                let Some(missing) = checked else { continue };
+                let is_full = found.data.len() + 1 >= PAGE_FILES;
+                found.cursor = is_full.then(|| format!("{shard}:{}", missing.file));
+                found.data.push(missing);
             }
-            let own = damaged_own_file(router, shard).await.map_err(unavailable)?;
-            found.data.extend(own.map(|file| MissingFile {
-                file,
-                grain: None,
-                from: None,
-                to: None,
-            }));
+            if found.cursor.is_none() {
+                let own = damaged_own_file(router, shard).await.map_err(unavailable)?;
+                let own = own.map(|file| MissingFile { file, grain: None, from: None, to: None });
+                found.data.extend(own);
+            }
             match failures.first() {
                 Some(why) if failures.is_store_away() => return Err(unavailable(why)),
                 Some(why) => found.unchecked.push(format!("shard {shard}: {why}")),
-                None => found.shards.push(shard.0),
+                None => found.shards.extend(found.cursor.is_none().then_some(shard.0)),
+            }
+            if found.cursor.is_some() {
+                break;
             }
         }
         Ok(found)

@@ -18,7 +18,7 @@ use crate::lake::maintenance::Task;
 const SHARD: ShardId = ShardId(0);
 
 /// Moves two events to a file, and erases the second.
-async fn erase_one(node: &Node) {
+pub(super) async fn erase_one(node: &Node) {
     write_two(node).await;
     erase_second(node, &[]).await;
 }
@@ -39,7 +39,7 @@ async fn write_two(node: &Node) {
 }
 
 /// Applies the entries of a deletion, which also replaces windows in these `files`.
-async fn erase_second(node: &Node, files: &[&str]) {
+pub(super) async fn erase_second(node: &Node, files: &[&str]) {
     let days = stretches_of(&[NEW_YEAR_MS].into());
     let of = ReplayOf {
         number: 1,

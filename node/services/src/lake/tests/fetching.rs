@@ -138,7 +138,7 @@ async fn with_files(
     files: &[usize],
 ) -> (Node, Vec<ShardId>) {
     let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
-    let node = Box::pin(Node::start_with(dir, files.len() as u16, None, prepare)).await;
+    let node = Box::pin(Node::start_with(dir, files.len() as u16, None, |_| (), prepare)).await;
     until("it leads all", async || led(&node.router).len() == files.len()).await;
     let (shards, content) = (led(&node.router), vec![0; 1 << 20]);
     let like = HistoryFile { bytes: content.len() as u64, sha256: digest(&content), ..file("") };
@@ -213,7 +213,7 @@ async fn a_search_fails_only_if_its_page_needs_the_unreadable_file() {
     let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
     let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
     let (node, shard) =
-        (Box::pin(Node::start_with(dir.path(), 1, None, prepare)).await, ShardId(0));
+        (Box::pin(Node::start_with(dir.path(), 1, None, |_| (), prepare)).await, ShardId(0));
     store.events.get_or_init(|| node.history.clone());
     let router = &node.router;
     node.store_events(0..4).await;
@@ -238,7 +238,7 @@ async fn a_journey_fails_if_any_of_its_files_is_unreadable() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = Arc::<CountingStore>::default();
     let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
-    let node = Box::pin(Node::start_with(dir.path(), 1, None, prepare)).await;
+    let node = Box::pin(Node::start_with(dir.path(), 1, None, |_| (), prepare)).await;
     store.events.get_or_init(|| node.history.clone());
     let (router, shard) = (&node.router, ShardId(0));
     node.store_events(0..3).await;

@@ -10,6 +10,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::shard::ShardState;
 
+use super::repair::InBackup;
 use super::{Node, PATIENCE, file, until};
 use crate::lake::led;
 use crate::lake::repair::{GiveUp, RepairOutcome};
@@ -117,7 +118,7 @@ async fn a_new_metric_has_to_wait_for_a_shard_that_does_not_answer() {
 async fn a_file_is_given_up_when_it_is_lost_and_not_when_the_store_is_away() {
     let store = tempfile::tempdir().expect("a directory");
     let node = Node::alone(store.path()).await;
-    let (Node { router, history, .. }, by) = (&node, Author::default());
+    let Node { router, history, .. } = &node;
     node.store_events(0..2).await;
     let names =
         |state: &ShardState| Vec::from_iter(state.kept_files().map(|of| of.file.name.clone()));
@@ -125,16 +126,20 @@ async fn a_file_is_given_up_when_it_is_lost_and_not_when_the_store_is_away() {
     let (folder, away) = (store.path().join(router.cluster_id()), store.path().join("away"));
     let give_up = async |at: usize| {
         let path = folder.join(&before[at]).display().to_string().replace('=', "%3D");
-        let done = Box::pin(history.repair(router, &by, &path, GiveUp::RawEvents)).await;
+        let done = node.repair(&path, GiveUp::RawEvents, &InBackup::default()).await;
         done.map(|done| done.map(|done| done.outcome)).map_err(|problem| problem.code)
     };
     assert_eq!(give_up(1).await, Ok(Some(RepairOutcome::Intact)));
     std::fs::rename(&folder, &away).expect("moves");
     assert_eq!(give_up(0).await, Err(ErrorCode::ShardUnavailable), "a volume is not mounted");
-    let for_a_deletion = Box::pin(history.give_up(router, ShardId(0), &before[0])).await;
-    assert!(for_a_deletion.is_err());
+    let for_a_deletion = async |backups: InBackup| {
+        Box::pin(history.give_up(router, ShardId(0), &before[0], &backups)).await
+    };
+    assert!(for_a_deletion(InBackup::default()).await.is_err());
     std::fs::rename(&away, &folder).expect("moves back");
     std::fs::remove_file(folder.join(&before[0])).expect("deletes");
+    let refused = for_a_deletion(InBackup([(before[0].clone(), "".into())].into())).await;
+    assert!(refused.is_err_and(|why| why.contains("a backup has")));
     assert_eq!([give_up(0).await, give_up(0).await], [Ok(Some(RepairOutcome::GivenUp)), Ok(None)]);
     assert_eq!(node.look(ShardId(0), names).await, before[1..]);
     let entry = router.agreed().state().audit.entries.back().cloned();

@@ -30,9 +30,12 @@ async fn without_a_store_no_more_is_deleted_until_the_last_step_has_been_carried
         budget.enforce(&node.router, async { false }, node.now_ms() + hours * HOUR_MS).await;
         node.router.agreed().state().evicted_raw_ms
     };
-    let first_step = evicted_after(1).await;
+    node.apply(SHARD, Move::Stage { file: file("staged") }).await;
+    assert_eq!(evicted_after(1).await, None, "a repair may yet drop its files");
+    node.apply(SHARD, Move::DropStaged).await;
+    let first_step = evicted_after(2).await;
     assert!(first_step.is_some());
-    assert_eq!(evicted_after(2).await, first_step);
+    assert_eq!(evicted_after(3).await, first_step);
 
     // The step is carried out even while a failure keeps raw events from being written.
     let is_pending = || {

@@ -203,7 +203,7 @@ async fn a_file_that_its_shard_drops_during_a_backup_is_not_missing_and_all_is_s
     assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
     assert_ne!(first.state.settings, router.agreed().state().settings);
     let name = path.strip_prefix(lake.path().join(router.cluster_id())).expect("is in it");
-    history.give_up(router, ShardId(0), &text(name)).await.expect("is dropped");
+    history.give_up(router, ShardId(0), &text(name), &*app.backups).await.expect("is dropped");
 
     let place = Place::open(&text(&node.dir().join("backups"))).expect("opens");
     let (vault, progress) = (Vault::new(&place, router.cluster_id()), Progress::default());

@@ -121,3 +121,37 @@ fn totals_of_history_files_follow_every_change() {
     assert_eq!(bytes(&state), (0, 1));
     assert_eq!(before.checksum(), checksum, "a copy does not change");
 }
+
+fn names(state: &ShardState) -> Vec<&str> {
+    state.kept_files().map(|kept| kept.file.name.as_str()).collect()
+}
+
+#[test]
+fn staged_files_outlast_a_restart_but_only_count_once_they_are_named() {
+    let files = ShardFiles::open(Arc::new(SimDisk::new()), "/shard").expect("opens");
+    let mut state = ShardState::new(OPTIONS);
+    add(&mut state, "lost", b"lost");
+    for name in ["half", "stale"] {
+        let file = HistoryFile { events: 32_000, ..file(name, name.len() as u64) };
+        apply(&mut state, Move::Stage { file }, &[name.into()]);
+    }
+    let checksum = state.save_plan().checksum_of_all();
+    // The second snapshot must not take their files for unused.
+    (0..2).for_each(|_| save(&mut state, &files));
+    let (mut state, _) = ShardState::open(&files, OPTIONS).expect("opens").expect("was saved");
+    assert_eq!((state.save_plan().checksum_of_all(), names(&state)), (checksum, vec!["lost"]));
+
+    let replacing = |staged: &str| Move::ReplaceLost {
+        names: vec!["lost".to_owned()],
+        staged: vec![staged.to_owned()],
+        file: Some(HistoryFile { events: 32_000, ..file("last", 4) }),
+    };
+    let unknown = HistoryEntry { number: state.moves(), what: replacing("dropped") };
+    state.apply(4, &encode_history(NOW_MS, &unknown, &[b"last"])).expect("applies");
+    assert_eq!(names(&state), ["lost"]);
+    let known = HistoryEntry { number: state.moves(), what: replacing("half") };
+    state.apply(5, &encode_history(NOW_MS, &known, &[b"last"])).expect("applies");
+    assert_eq!(names(&state), ["half", "last"]);
+    assert_eq!(state.history_files()[0].content().expect("is there"), "half");
+    assert!(state.lost_windows().is_empty() && state.dropping_staged().is_none());
+}

@@ -1,0 +1,224 @@
+//! Finds single history files in backups, so that `tallymesh lake repair` can put them back without
+//! a restore.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tallymesh_lake::is_whole;
+use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::HistoryFile;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::Backups;
+use super::manifest::{Manifest, Piece, SavedFile};
+use super::record::Made;
+use super::seal::Seal;
+use super::vault::{Vault, list};
+use crate::config::backup::as_path;
+use crate::lake::unreadable_files::BackupCopies;
+
+/// How long an unused index is kept. A repair asks for thousands of files, one request each.
+const INDEX_IDLE_TIME_MAX: Duration = Duration::from_secs(60);
+/// How the names of history files begin among the files of a snapshot.
+const HISTORY_PREFIX: &str = "rollups-";
+
+/// How a backup knows a history file.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Known {
+    /// It came from the store, where it has this name.
+    Stored(String),
+    /// It was beside its shard, under a name that only that replica used.
+    Beside { shard: ShardId, bytes: u64 },
+}
+
+/// The history files of the newest backup in a place, and of older ones if that lacks some.
+#[derive(Default)]
+struct Index {
+    url: String,
+    newest: String,
+    /// The pieces of each file that may be the one.
+    files: BTreeMap<Known, BTreeSet<Vec<Piece>>>,
+    /// Why an older backup could not be read.
+    unread: Option<String>,
+}
+
+impl Index {
+    async fn read(
+        vault: &Vault<'_>,
+        url: &str,
+        newest: &str,
+        older: &[String],
+    ) -> Result<Self, String> {
+        let mut index = Self { url: url.to_owned(), newest: newest.to_owned(), ..Self::default() };
+        let manifest = vault.read(newest).await?;
+        // Any other file that the cluster still needs is in the newest backup, or in none.
+        let lacks_files = manifest.missing().next().is_some();
+        index.add(manifest);
+        for id in older.iter().filter(|_| lacks_files) {
+            match vault.read(id).await {
+                Ok(manifest) => index.add(manifest),
+                Err(why) => index.unread = Some(why),
+            }
+        }
+        Ok(index)
+    }
+
+    fn add(&mut self, manifest: Manifest) {
+        for (shard, saved) in (0..).map(ShardId).zip(manifest.shards) {
+            for SavedFile { file, pieces, stored } in saved.files {
+                if file.name.starts_with(HISTORY_PREFIX) {
+                    let beside = Known::Beside { shard, bytes: file.bytes };
+                    let known = stored.map_or(beside, Known::Stored);
+                    self.files.entry(known).or_default().insert(pieces);
+                }
+            }
+        }
+    }
+
+    fn candidates(&self, shard: ShardId, file: &HistoryFile) -> Vec<&Vec<Piece>> {
+        let known = [Known::Stored(file.name.clone()), Known::Beside { shard, bytes: file.bytes }];
+        known.iter().filter_map(|known| self.files.get(known)).flatten().collect()
+    }
+}
+
+/// The index that was used last, and when.
+#[derive(Default)]
+pub(super) struct LastIndex(Mutex<Option<(Arc<Index>, Instant)>>);
+
+impl LastIndex {
+    pub(super) fn drop_if_idle(&self) {
+        self.0.lock().take_if(|(_, used)| used.elapsed() > INDEX_IDLE_TIME_MAX);
+    }
+
+    async fn of(&self, vault: &Vault<'_>, url: &str, ids: &[String]) -> Result<Arc<Index>, String> {
+        let Some((newest, older)) = ids.split_last() else { return Ok(Arc::default()) };
+        let is_valid = |(of, _): &(Arc<Index>, _)| of.url == url && of.newest == *newest;
+        let last = self.0.lock().take().filter(is_valid);
+        let (index, used) = match last {
+            // One with a failure is left to expire, because that may have passed.
+            Some((index, used)) if index.unread.is_some() => (index, used),
+            Some((index, _)) => (index, Instant::now()),
+            None => (Arc::new(Index::read(vault, url, newest, older).await?), Instant::now()),
+        };
+        *self.0.lock() = Some((index.clone(), used));
+        Ok(index)
+    }
+}
+
+/// The history files in the backups of one place.
+pub struct Copies<'a> {
+    backups: &'a Backups,
+    /// See [`Backups::copies`].
+    named: Option<&'a str>,
+}
+
+impl Backups {
+    /// The backups in the place that an operator has named, where `""` means none. The default is
+    /// `backup.url`, or else the place of the last backup.
+    ///
+    /// # Errors
+    /// 422 if that is no place for backups.
+    pub fn copies<'a>(&'a self, named: Option<&'a str>) -> Result<Copies<'a>, Problem> {
+        if let Some(url) = named.filter(|url| !url.is_empty()) {
+            self.check_place(url)
+                .map_err(|why| Problem::new(ErrorCode::BadParameter, why).field("backup"))?;
+        }
+        Ok(Copies { backups: self, named })
+    }
+}
+
+impl Copies<'_> {
+    /// The place to look in. Empty if there is none.
+    fn url(&self) -> Result<String, String> {
+        let configured = Some(self.backups.url()).filter(|url| !url.is_empty());
+        if let Some(url) = self.named.or(configured) {
+            return Ok(url.to_owned());
+        }
+        match self.backups.record().last.map(|last| last.place) {
+            // The record lacks the endpoint, so a bucket of that name may be somebody else's.
+            Some(place) if as_path(&place).is_none() => {
+                Err(format!("the URL of {place} has to be given with --backup"))
+            }
+            place => Ok(place.unwrap_or_default()),
+        }
+    }
+
+    async fn find(&self, shard: ShardId, file: &HistoryFile) -> Result<Option<Bytes>, String> {
+        let Backups { router, config, opener, last_index, .. } = self.backups;
+        let url = self.url()?;
+        if url.is_empty() {
+            return Ok(None);
+        }
+        let place = opener.open_existing(&url).await?;
+        let all = list(&place).await?;
+        // A restored cluster has another id, but the files of the one whose backups are there.
+        let own = all.iter().find(|of| of.cluster == router.cluster_id());
+        let cluster = own.or(all.last()).map_or(router.cluster_id(), |of| &of.cluster);
+        let vault = Vault::new(&place, cluster).with_key(Seal::read(&config.key_file)?);
+        let ids = all.iter().filter(|of| of.cluster == cluster).map(|of| of.id.clone());
+        let ids = Vec::from_iter(ids);
+        let index = last_index.of(&vault, &url, &ids).await?;
+        for pieces in index.candidates(shard, file) {
+            if let Some(copy) = read_whole(&vault, pieces, file).await? {
+                return Ok(Some(copy));
+            }
+        }
+        match self.backups.record().last {
+            _ if self.named.is_some() && ids.is_empty() => {
+                Err(format!("{} has no backups", place.name()))
+            }
+            // A volume may not be mounted, or each node may have a directory of that name.
+            Some(Made { id, place: there, node, .. })
+                if self.named.is_none() && !ids.contains(&id) =>
+            {
+                Err(format!(
+                    "the last one, which {node} wrote to {there}, is not in {} as this node sees it",
+                    place.name()
+                ))
+            }
+            _ => index.unread.clone().map_or(Ok(None), Err),
+        }
+    }
+}
+
+/// Joins pieces. `None` if one is missing or damaged, or if they are those of another file.
+async fn read_whole(
+    vault: &Vault<'_>,
+    pieces: &[Piece],
+    file: &HistoryFile,
+) -> Result<Option<Bytes>, String> {
+    let mut all = BytesMut::new();
+    for piece in pieces {
+        let Ok(bytes) = vault.check(piece).await? else { return Ok(None) };
+        all.extend_from_slice(&bytes);
+    }
+    let (all, file) = (all.freeze(), file.clone());
+    let checked = spawn_blocking(move || is_whole(&file, &all).then_some(all)).await;
+    checked.map_err(|panic| panic.to_string())
+}
+
+impl BackupCopies for Copies<'_> {
+    fn copy_of<'a>(
+        &'a self,
+        shard: ShardId,
+        file: &'a HistoryFile,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
+        Box::pin(self.find(shard, file))
+    }
+}
+
+impl BackupCopies for Backups {
+    fn copy_of<'a>(
+        &'a self,
+        shard: ShardId,
+        file: &'a HistoryFile,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
+        Box::pin(async move { Copies { backups: self, named: None }.find(shard, file).await })
+    }
+}
