@@ -265,7 +265,7 @@ impl Fleet {
             Some(done.unwrap_or_else(|error| Repaired {
                 outcome: FAILED.to_owned(),
                 files: vec![file.name.clone()],
-                why: error.to_string(),
+                why: first_line(&error),
             }))
         };
         let what = if means.give_up { "Giving up" } else { "Repairing" };
@@ -279,11 +279,18 @@ impl Fleet {
             match ask(node, &file.name, means).await {
                 Ok(done) => return Some(done),
                 Err(CliError::Refused(problem)) if problem.code == ErrorCode::NotFound => {}
-                Err(error) => eprintln!("{}", printable(&format!("{}: {error}", file.name))),
+                Err(error) => {
+                    eprintln!("{}", printable(&format!("{}: {}", file.name, first_line(&error))))
+                }
             }
         }
         None
     }
+}
+
+/// An error without the advice that may follow it, which would be repeated for every file.
+fn first_line(error: &CliError) -> String {
+    error.to_string().lines().next().unwrap_or_default().to_owned()
 }
 
 /// Makes one attempt at each lost file, and notes the outcome. An answer may be about several
