@@ -20,19 +20,22 @@ import time
 
 import duckdb
 from held import memory_mib
-from history import SMALL, Lake, Node, leave, until
+from history import ROOT, SMALL, Lake, Node, leave, until
 from pyiceberg.catalog import load_catalog
 
 EVENTS = int(os.environ.get("EVENTS", 8_000_000))
 SETTINGS = ("cluster.shards=1", "retention.journeys=0s", "retention.raw=0s", "logs.level=error")
-# A window may have parts in several files, which may repeat each other's users. Large windows have sketches in place of lists.
-FINGERPRINT = """SELECT count(*), sum(events), {} FROM (
+# A window may have parts in several files, which may repeat each other's users. Beyond 1,024 of them a part has a sketch
+# in place of a list, so large windows are compared by their registers.
+IDENTITIES = """CASE WHEN sum(events) <= 1024 THEN list_sort(list_distinct(flatten(list({0}))))
+    ELSE tm_registers(list_reverse_sort(list_filter(flatten(list(list_concat(list_transform({0}, lambda c: (c & 8191) * 64 + ((c >> 26) & 63)),
+        list_transform({0}_hll, lambda value, i: (i - 1) * 64 + value)))), lambda mark: mark % 64 > 0))) END AS {0}"""
+HASHES = ", ".join(f"bit_xor(hash(place, {name})) >> 48" for name in ("events", "total", "least", "most", "users", "sessions"))
+FINGERPRINT = f"""SELECT count(*), sum(events), {HASHES} FROM (
     SELECT (metric, defined, time, source, device_type, country_code) AS place, sum(events) AS events, sum(value_sum)::DECIMAL(18, 2) AS total,
         min(coalesce(value_min, value_sum))::DECIMAL(18, 2) AS least, max(coalesce(value_max, value_sum))::DECIMAL(18, 2) AS most,
-        if(sum(events) < 5000, list_sort(list_distinct(flatten(list(users)))), []) AS users,
-        if(sum(events) < 5000, list_sort(list_distinct(flatten(list(sessions)))), []) AS sessions
+        {IDENTITIES.format("users")}, {IDENTITIES.format("sessions")}
     FROM read_parquet(?) GROUP BY place)"""
-HASHED = ("events", "total", "least", "most", "users", "sessions")
 
 
 def published(node, table):
@@ -51,7 +54,7 @@ def fingerprints(node, tables):
     found = {}
     for table in tables:
         paths = published(node, table)
-        found[table] = duckdb.execute(FINGERPRINT.format(", ".join(f"bit_xor(hash(place, {name})) >> 48" for name in HASHED)), [paths]).fetchone()
+        found[table] = duckdb.execute(FINGERPRINT, [paths]).fetchone()
         print(f"  {table}: {len(paths)} files, {sum(map(os.path.getsize, paths)) >> 20} MiB; windows, events, hashes: {found[table]}")
     return found
 
@@ -88,6 +91,7 @@ def lose_and_repair(node, programs, tables, backups=None):
 
 
 def main(programs, directory):
+    duckdb.execute((ROOT / "ops/lake/duckdb.sql").read_text())
     node = Node(programs[0], directory, Lake("directory", directory))
     # A few events come late, so their file overlaps with all the others.
     for seed, events in enumerate((EVENTS, EVENTS // 100)):
