@@ -93,6 +93,8 @@ test("axe finds nothing in the palette and the help", async ({ page, node }) => 
 
 test("axe finds nothing in what opens over a page", async ({ page, node }) => {
   await page.emulateMedia({ reducedMotion: "reduce" });
+  // It visits many pages, which takes over a minute on a busy machine.
+  test.slow();
   for (const [path, name] of OPENED) {
     await page.goto(node.url + path);
     await page.getByRole("button", { name }).first().click();
