@@ -64,7 +64,7 @@ pub struct Committed {
     /// One result for each part (the batch of one request) of the command, in order. Ticks,
     /// settings, metadata and Raft's own entries have no parts.
     pub parts: Vec<Result<AppendOutcome, AppendError>>,
-    /// Why a change to the cluster's metadata was refused.
+    /// Why a change to the cluster's metadata, or to the history files of a shard, had no effect.
     pub refusal: Option<String>,
 }
 

@@ -31,7 +31,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::append::{AppendError, AppendOutcome};
 use crate::log_space::LogSpacePermit;
 use crate::raft::{SharedState, Snapshots, StopReason};
-use crate::replicator::Replicator;
+use crate::replicator::{Committed, Replicator};
 use actor::{Message, Reply, ShardActor};
 use commit::Part;
 use log_clock::SharedLogClock;
@@ -56,9 +56,9 @@ impl ShardParts {
     ///
     /// # Errors
     /// Why it may not have been applied, as text for operators.
-    pub async fn propose(&self, command: impl FnOnce(i64) -> Bytes) -> Result<(), String> {
+    pub async fn propose(&self, command: impl FnOnce(i64) -> Bytes) -> Result<Committed, String> {
         let time_ms = self.next_log_time_ms();
-        self.replica.propose(command(time_ms)).await.map(drop).map_err(|e| e.to_string())
+        self.replica.propose(command(time_ms)).await.map_err(|e| e.to_string())
     }
 
     /// The log time of the next entry, UTC milliseconds.
@@ -82,7 +82,7 @@ impl ShardParts {
     pub async fn apply_settings(&self, wanted: &ShardSettings) -> Result<(), String> {
         let differs = self.state.read().state.settings().would_change(wanted);
         if differs {
-            self.propose(|time_ms| encode_configure(time_ms, wanted)).await
+            self.propose(|time_ms| encode_configure(time_ms, wanted)).await.map(drop)
         } else {
             Ok(())
         }

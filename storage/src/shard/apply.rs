@@ -35,6 +35,8 @@ pub struct EntryOutcome {
     /// One outcome for each part of a `Batches` command, in order. None of the events of a refused
     /// part was counted, so they must not be acknowledged.
     pub parts: Vec<Result<AppendOutcome, PartError>>,
+    /// Whether it is a history entry that had no effect, because the shard has changed since.
+    pub is_outdated: bool,
 }
 
 /// Outcome of one request's batch that is durable and visible to queries. It travels unchanged from
@@ -148,7 +150,7 @@ impl ShardState {
             CommandBody::Tick => {}
             CommandBody::Configure(settings) => self.configure(settings),
             CommandBody::History(entry, contents) => {
-                self.move_history(&entry, &command.slice_ref(contents));
+                applied.is_outdated = !self.move_history(&entry, &command.slice_ref(contents));
             }
             CommandBody::Replay(entry, batch) => self.replay(index, entry, batch),
         }

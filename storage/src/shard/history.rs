@@ -354,15 +354,14 @@ impl ShardState {
         self.windows.history_files()
     }
 
-    /// Applies a history entry. It has no effect if the state has changed since it was proposed;
-    /// the proposer can detect this from the state.
+    /// Applies a history entry. Returns `false` if it is outdated by a change of the state.
     pub(super) fn move_history(
         &mut self,
         HistoryEntry { number, what }: &HistoryEntry,
         contents: &Bytes,
-    ) {
+    ) -> bool {
         if *number != self.windows.moves() {
-            return;
+            return false;
         }
         let has_moved = match what {
             Move::Forget { keys } => self.forget(keys),
@@ -427,6 +426,7 @@ impl ShardState {
             self.windows.count_move();
             self.forget_taken();
         }
+        has_moved
     }
 
     /// Forgets the numbers of deleted raw events that are no longer needed.

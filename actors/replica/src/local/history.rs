@@ -307,8 +307,8 @@ impl LocalShards {
         };
         let proposed = running.parts.propose(|time_ms| encode_history(time_ms, entry, contents));
         match tokio::time::timeout(MOVE_TIME_MAX, proposed).await {
-            Ok(Ok(())) => {
-                let has_moved = running.parts.state.read().state.moves() != entry.number;
+            Ok(Ok(committed)) => {
+                let has_moved = committed.refusal.is_none();
                 if has_moved && !contents.is_empty() {
                     // The windows that moved are still in memory and on this disk until the next
                     // snapshot.

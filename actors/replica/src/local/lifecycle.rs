@@ -346,7 +346,7 @@ impl LocalShards {
         )
         .await
         {
-            Ok(Ok(())) => None,
+            Ok(Ok(_)) => None,
             Ok(Err(error)) => {
                 tracing::info!(
                     %shard, error, "could not update the shard's settings; retrying"

@@ -41,7 +41,7 @@ impl LocalShards {
             running.parts.propose(|time_ms| encode_replay(time_ms, entry, batch)).await
         };
         match tokio::time::timeout(ENTRY_TIME_MAX, applied).await {
-            Ok(Ok(())) => {
+            Ok(Ok(_)) => {
                 if matches!(entry.step, ReplayStep::Swap { .. }) {
                     // After the swap, the replayed rows in the log are no longer needed. A snapshot
                     // lets the log drop them.

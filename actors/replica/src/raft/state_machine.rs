@@ -125,7 +125,8 @@ impl StateMachine {
         );
         let refused = |error| AppendError::of_part(self.snapshots.stop.shard(), &error);
         let parts = done.parts.into_iter().map(|part| part.map_err(refused)).collect();
-        let outcome = Committed { index, parts, refusal: None };
+        let refusal = done.is_outdated.then(|| "the shard has changed meanwhile".to_owned());
+        let outcome = Committed { index, parts, refusal };
         let by = ChangedBy::Entry(match &entry.payload {
             EntryPayload::Normal(command) => Some((&command.0, &outcome)),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
