@@ -14,14 +14,14 @@ pub use parameters::{
     EventsParameters, ExplainParameters, FunnelParameters, IngestHeaders, ListParameters,
     LiveParameters, LostFilesParameters, NAMED_PARAMETERS, NUMBERS_PARAMETERS, NamedParameters,
     NumberParameters, PathParameters, PrometheusInstant, PrometheusLabels, PrometheusMetadata,
-    PrometheusRange, PrometheusSeries, QueryParameters, ReadyParameters, RetentionParameters,
-    SchemaParameters, SessionParameters, SqlParameters, TailParameters, USAGE_PARAMETERS,
-    UsageParameters, VersionParameters,
+    PrometheusRange, PrometheusSeries, QueryParameters, ReadyParameters, RepairParameters,
+    RetentionParameters, SchemaParameters, SessionParameters, SqlParameters, TailParameters,
+    USAGE_PARAMETERS, UsageParameters, VersionParameters,
 };
 pub use problems::{
     CancelProblems, ChangeOneProblems, ChangeProblems, FoundProblems, IngestProblems, KeepProblems,
     LiveProblems, LookupProblems, NamedProblems, NamedTextProblems, PageProblems, ProfileProblems,
     PrometheusProblems, QueryBodyProblems, QueryProblems, ReadyProblems, RemoveProblems,
-    ReplaceProblems, RetryProblems, RuleProblems, SetProfileProblems, StoredProblems,
-    TableProblems, TailProblems, TakeBackProblems,
+    RepairProblems, ReplaceProblems, RetryProblems, RuleProblems, SetProfileProblems,
+    StoredProblems, TableProblems, TailProblems, TakeBackProblems,
 };

@@ -96,6 +96,7 @@ pub fn start(
 
 /// Stops the actors that need the shards, one after the other.
 pub async fn stop(app: &App) {
+    app.tables.history().repair_jobs().abandon_all();
     for actor in STOPPED_BEFORE_SHARDS {
         app.router.supervisor().stop_actor(actor).await;
     }

@@ -95,6 +95,7 @@ pub struct History {
     suspects: repair::Suspects,
     /// Held during a repair. One at a time bounds their memory, and the files that they stage.
     repairing: AsyncMutex<()>,
+    repair_jobs: repair::RepairJobs,
 }
 
 impl History {
@@ -140,6 +141,7 @@ impl History {
             refusals: Arc::default(),
             suspects: repair::Suspects::default(),
             repairing: AsyncMutex::default(),
+            repair_jobs: repair::RepairJobs::default(),
         });
         history.close_files_that_leave_the_cache();
         router.local().read_history_with(history.clone());

@@ -113,8 +113,12 @@ impl Rebuilding {
         true
     }
 
+    pub fn lost(&self) -> impl Iterator<Item = &Arc<KeptFile>> {
+        self.lost.values()
+    }
+
     pub fn files(&self) -> impl Iterator<Item = &HistoryFile> {
-        self.lost.values().map(|kept| &kept.file)
+        self.lost().map(|kept| &kept.file)
     }
 
     /// Whether the shard still has the lost files, and the same windows of them count. A replay or

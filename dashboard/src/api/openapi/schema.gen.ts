@@ -1479,7 +1479,7 @@ export interface paths {
         };
         /**
          * List lost files
-         * @description Searches the shards that this node leads, which may take minutes. A damaged object of the right
+         * @description Searches the shards that this node leads, for some seconds a page. A damaged object of the right
          *     size is only listed once this node has tried to read it, as in an audit.
          */
         get: operations["list_lost_files"];
@@ -1504,7 +1504,9 @@ export interface paths {
          * Repair a lost file
          * @description Any replica of the file's shard puts it back if it has a cached copy. The leader also puts it
          *     back from a backup, or rebuilds hours from minutes, and days from hours. This may take minutes,
-         *     and is safe to repeat.
+         *     and is safe to repeat: the same request waits for the repair that is already running. That stops
+         *     30 seconds after the last request. With `give_up` it stops after 3 seconds, or at once if the
+         *     client hangs up.
          */
         post: operations["repair_file"];
         delete?: never;
@@ -4564,13 +4566,13 @@ export interface components {
             /** @description Number of deletions and replays that resume. */
             go_on: number;
         };
-        /** @description The lost files of the shards that a node leads. */
+        /** @description The lost files of the shards that a node leads, and those of others that it has failed to read. */
         LostFiles: {
             /** @description Pass it as `cursor` for the next page. Null on the last one. */
             cursor: string | null;
-            /** @description Up to about 1,000 files, by shard and name. */
+            /** @description Up to about 1,000 files, by shard and name. It may be empty although more pages follow. */
             data: components["schemas"]["MissingFile"][];
-            /** @description The shards whose search has ended with this page, and without a failure. */
+            /** @description The shards whose search has ended with this page, and without a failure on it. */
             shards: number[];
             /** @description One reason for each shard of which some files could not be checked. */
             unchecked: string[];
@@ -4696,6 +4698,11 @@ export interface components {
              */
             from: string | null;
             grain: components["schemas"]["Grain"] | null;
+            /**
+             * Format: int32
+             * @description The shard that has the file.
+             */
+            shard: number;
             /**
              * Format: date-time
              * @description End of its event times, exclusive.
@@ -5680,11 +5687,28 @@ export interface components {
         };
         /**
          * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
-         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
-         *     `given_up`: its shard continues without some or all of it.
+         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`:
+         *     nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
+         *     rebuild has stopped for a reason that may pass, and can be repeated.
          * @enum {string}
          */
-        RepairOutcome: "intact" | "put_back" | "rebuilt" | "lost" | "given_up";
+        RepairOutcome: "intact" | "put_back" | "rebuilt" | "lost" | "given_up" | "failed";
+        /** @description How far a repair has got. */
+        RepairProgress: {
+            /**
+             * Format: int64
+             * @description Events whose windows have been rebuilt.
+             */
+            rebuilt: number;
+            /**
+             * Format: int64
+             * @description Events of the lost files, or 0 if no rebuild has begun. It grows when the rebuild comes
+             *     across more lost files of the same time.
+             */
+            total: number;
+            /** @description Why it is held up. Null if it is not. */
+            waits_because: string | null;
+        };
         /** @description Which file to repair. */
         RepairRequest: {
             /**
@@ -20490,7 +20514,10 @@ export interface operations {
     };
     repair_file: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description How long to wait for the end of the repair, in milliseconds. There is no limit by default. */
+                wait_ms?: number;
+            };
             header?: never;
             path?: never;
             cookie?: never;
@@ -20509,6 +20536,16 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Repaired"];
+                };
+            };
+            /** @description The repair is still running after `wait_ms`: repeat the request. */
+            202: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RepairProgress"];
                 };
             };
             /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */

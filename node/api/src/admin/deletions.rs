@@ -486,7 +486,8 @@ async fn give_up(
     let refused = |why| bad("file", format!("the file was not given up: {why}"));
     let go_on = unreadable_files::give_up(router, &by, &file).await?;
     if go_on == 0 {
-        let done = repair_file(&app, &caller, &file, GiveUp::RawEvents, None).await?;
+        let progress = parking_lot::Mutex::default();
+        let done = repair_file(&app, &by, &file, GiveUp::RawEvents, None, &progress).await?;
         match done.outcome {
             RepairOutcome::GivenUp => {}
             RepairOutcome::Lost => return Err(refused(done.why).into()),

@@ -97,6 +97,13 @@ parameters! {
     AuditParameters: queried(&AUDIT_PARAMETERS, &[]);
     UsageParameters: queried(&USAGE_PARAMETERS, &[]);
     LostFilesParameters: queried(&["cursor"], &[]);
+    RepairParameters: vec![parameter(
+        ParameterIn::Query,
+        "wait_ms",
+        "How long to wait for the end of the repair, in milliseconds. There is no limit by default.",
+        false,
+        json!({"type": "integer", "minimum": 0}),
+    )];
     AuditLogParameters: vec![parameter(
         ParameterIn::Query,
         "format",

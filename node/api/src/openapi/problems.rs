@@ -99,6 +99,7 @@ problems! {
     KeepProblems: QUERY, WRITE, BODY;
     /// Errors of changing a named object.
     ChangeOneProblems: BODY, WRITE, [NotFound, EmptyBody, BadJson, BadParameter];
+    RepairProblems: BODY, WRITE, [NotFound, EmptyBody, BadJson, BadParameter, Overloaded];
     /// Errors of saving an alert rule, whose queries are run first as a check.
     RuleProblems: QUERY, BODY, WRITE, [NotFound, EmptyBody, BadJson, Conflict];
     /// Errors of deleting events, which are looked up first.

@@ -80,7 +80,17 @@ impl Progress {
             self.counts,
             grouped(&format!("{per_second:.0}"))
         );
+        self.move_to(position);
+        self.describe(text);
+    }
+
+    pub fn move_to(&self, position: u64) {
         self.bar.set_position(position);
+    }
+
+    /// Says what is being done at the current position, in place of the rate.
+    pub fn describe(&mut self, text: String) {
+        let position = self.bar.position();
         if self.is_terminal {
             self.bar.set_message(text);
         } else if self.last_line.elapsed() >= LINE_EVERY {
@@ -95,7 +105,6 @@ impl Progress {
         }
     }
 
-    #[cfg(feature = "chaos")]
     /// Prints a line above the bar.
     pub fn say(&self, line: &str) {
         if self.is_terminal {

@@ -25,6 +25,12 @@ use crate::lake::unreadable_files::BackupCopies;
 
 /// How long an unused index is kept. A repair asks for thousands of files, one request each.
 const INDEX_IDLE_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long an index is used although some of its backups could not be read.
+const FAILED_INDEX_TIME_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of backups to search, from the newest one back.
+const BACKUPS_MAX: usize = 100;
+/// Number of unreadable backups, or copies of a file, after which the others are not tried.
+const FAILURES_MAX: usize = 3;
 /// How the names of history files begin among the files of a snapshot.
 const HISTORY_PREFIX: &str = "rollups-";
 
@@ -37,36 +43,40 @@ enum Known {
     Beside { shard: ShardId, bytes: u64 },
 }
 
-/// The history files of the newest backup in a place, and of older ones if that lacks some.
+/// The history files of the newest backups in a place.
 #[derive(Default)]
 struct Index {
     url: String,
-    newest: String,
+    /// The backups, the oldest first.
+    ids: Vec<String>,
     /// The pieces of each file that may be the one.
     files: BTreeMap<Known, BTreeSet<Vec<Piece>>>,
-    /// Why an older backup could not be read.
+    /// Why a backup could not be read.
     unread: Option<String>,
 }
 
 impl Index {
-    async fn read(
-        vault: &Vault<'_>,
-        url: &str,
-        newest: &str,
-        older: &[String],
-    ) -> Result<Self, String> {
-        let mut index = Self { url: url.to_owned(), newest: newest.to_owned(), ..Self::default() };
-        let manifest = vault.read(newest).await?;
-        // Any other file that the cluster still needs is in the newest backup, or in none.
-        let lacks_files = manifest.missing().next().is_some();
-        index.add(manifest);
-        for id in older.iter().filter(|_| lacks_files) {
-            match vault.read(id).await {
-                Ok(manifest) => index.add(manifest),
-                Err(why) => index.unread = Some(why),
+    async fn read(vault: &Vault<'_>, url: &str, ids: &[String]) -> Self {
+        let mut index = Self { url: url.to_owned(), ids: ids.to_vec(), ..Self::default() };
+        let (mut failures, mut is_newest_whole) = (0, false);
+        for (age, id) in ids.iter().rev().enumerate() {
+            match vault.fetch(id).await.map(|bytes| vault.decode(id, bytes)) {
+                Ok(Ok(manifest)) => {
+                    is_newest_whole |= age == 0 && manifest.missing().next().is_none();
+                    index.add(manifest);
+                }
+                // After a change of the key, this is so until the old backups are pruned.
+                Ok(Err(_)) if is_newest_whole => {}
+                Ok(Err(why)) | Err(why) => {
+                    index.unread.get_or_insert(why);
+                    failures += 1;
+                }
+            }
+            if failures == FAILURES_MAX {
+                break;
             }
         }
-        Ok(index)
+        index
     }
 
     fn add(&mut self, manifest: Manifest) {
@@ -96,18 +106,22 @@ impl LastIndex {
         self.0.lock().take_if(|(_, used)| used.elapsed() > INDEX_IDLE_TIME_MAX);
     }
 
-    async fn of(&self, vault: &Vault<'_>, url: &str, ids: &[String]) -> Result<Arc<Index>, String> {
-        let Some((newest, older)) = ids.split_last() else { return Ok(Arc::default()) };
-        let is_valid = |(of, _): &(Arc<Index>, _)| of.url == url && of.newest == *newest;
+    /// Returns an index of at least these backups, which are the newest ones.
+    async fn of(&self, vault: &Vault<'_>, url: &str, ids: &[String]) -> Arc<Index> {
+        let is_valid = |(of, _): &(Arc<Index>, _)| of.url == url && of.ids.ends_with(ids);
         let last = self.0.lock().take().filter(is_valid);
         let (index, used) = match last {
-            // One with a failure is left to expire, because that may have passed.
-            Some((index, used)) if index.unread.is_some() => (index, used),
-            Some((index, _)) => (index, Instant::now()),
-            None => (Arc::new(Index::read(vault, url, newest, older).await?), Instant::now()),
+            // One with a failure is not used for long, because that may have passed.
+            Some((index, read))
+                if index.unread.is_some() && read.elapsed() < FAILED_INDEX_TIME_MAX =>
+            {
+                (index, read)
+            }
+            Some((index, _)) if index.unread.is_none() => (index, Instant::now()),
+            _ => (Arc::new(Index::read(vault, url, ids).await), Instant::now()),
         };
         *self.0.lock() = Some((index.clone(), used));
-        Ok(index)
+        index
     }
 }
 
@@ -163,10 +177,15 @@ impl Copies<'_> {
         let vault = Vault::new(&place, cluster).with_key(Seal::read(&config.key_file)?);
         let ids = all.iter().filter(|of| of.cluster == cluster).map(|of| of.id.clone());
         let ids = Vec::from_iter(ids);
-        let index = last_index.of(&vault, &url, &ids).await?;
-        for pieces in index.candidates(shard, file) {
-            if let Some(copy) = read_whole(&vault, pieces, file).await? {
-                return Ok(Some(copy));
+        let mut doubt = None;
+        // The newest backup usually has it. It does not if the file was lost before, or if the
+        // cluster was restored from an older one.
+        for newest in [1, BACKUPS_MAX] {
+            let index = last_index.of(&vault, &url, &ids[ids.len().saturating_sub(newest)..]).await;
+            match first_whole(&vault, index.candidates(shard, file), file).await {
+                Ok(None) => doubt.clone_from(&index.unread),
+                Ok(copy) => return Ok(copy),
+                Err(why) => doubt = Some(why),
             }
         }
         match self.backups.record().last {
@@ -182,9 +201,29 @@ impl Copies<'_> {
                     place.name()
                 ))
             }
-            _ => index.unread.clone().map_or(Ok(None), Err),
+            _ => doubt.map_or(Ok(None), Err),
         }
     }
+}
+
+/// The first intact copy of a file. An error means that there may be one that cannot be read now.
+async fn first_whole(
+    vault: &Vault<'_>,
+    candidates: Vec<&Vec<Piece>>,
+    file: &HistoryFile,
+) -> Result<Option<Bytes>, String> {
+    let mut failures = Vec::new();
+    for pieces in candidates {
+        match read_whole(vault, pieces, file).await {
+            Ok(None) => {}
+            Ok(copy) => return Ok(copy),
+            Err(why) => failures.push(why),
+        }
+        if failures.len() == FAILURES_MAX {
+            break;
+        }
+    }
+    failures.pop().map_or(Ok(None), Err)
 }
 
 /// Joins pieces. `None` if one is missing or damaged, or if they are those of another file.

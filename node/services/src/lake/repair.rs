@@ -1,7 +1,8 @@
 //! Finds and repairs lost files, for `tallymesh lake repair`. A file is put back from a node's cache
 //! or a backup (`put_back`), or rebuilt from the next finer grain (`rebuild`). Otherwise an operator
-//! can give it up.
+//! can give it up. A repair may outlast the request that began it (`jobs`).
 
+mod jobs;
 mod put_back;
 mod rebuild;
 mod search;
@@ -11,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::TryFutureExt;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
@@ -20,6 +22,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
@@ -29,6 +32,7 @@ use super::unreadable_files::{
     BackupCopies, damaged_own_file, has_windows, other_replicas, own_file,
 };
 use super::{History, MOVE_BYTES_MAX, SHARD_TIMEOUT, apply, led};
+pub use jobs::{Followed, RepairJobs, RepairRequest};
 pub use search::LostFiles;
 pub(super) use suspects::Suspects;
 
@@ -47,8 +51,9 @@ pub enum GiveUp {
 }
 
 /// What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
-/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`: nothing was changed.
-/// `given_up`: its shard continues without some or all of it.
+/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`:
+/// nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
+/// rebuild has stopped for a reason that may pass, and can be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RepairOutcome {
@@ -57,10 +62,11 @@ pub enum RepairOutcome {
     Rebuilt,
     Lost,
     GivenUp,
+    Failed,
 }
 
 /// The result of a repair.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct Repaired {
     pub outcome: RepairOutcome,
     /// The files with this outcome. Lost files that share windows are repaired together.
@@ -75,12 +81,26 @@ impl RepairOutcome {
     }
 }
 
+/// How far a repair has got.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct RepairProgress {
+    /// Events whose windows have been rebuilt.
+    pub rebuilt: u64,
+    /// Events of the lost files, or 0 if no rebuild has begun. It grows when the rebuild comes
+    /// across more lost files of the same time.
+    pub total: u64,
+    /// Why it is held up. Null if it is not.
+    #[schema(required)]
+    pub waits_because: Option<String>,
+}
+
 /// Who asks for a repair, and what it may do.
 #[derive(Clone, Copy)]
 pub struct RepairOrder<'a> {
     pub by: &'a Author,
     pub give_up: GiveUp,
     pub backups: &'a dyn BackupCopies,
+    pub progress: &'a Mutex<RepairProgress>,
 }
 
 /// A repair in one shard.
@@ -174,17 +194,29 @@ impl History {
         path: &str,
         order: RepairOrder<'_>,
     ) -> Result<Option<Repaired>, Problem> {
+        if self.is_repairing() {
+            order.progress.lock().waits_because = Some("another repair is running".to_owned());
+        }
         let _turn = self.repairing.lock().await;
+        order.progress.lock().waits_because = None;
         let Some((shard, found)) = find(router, path) else { return Ok(None) };
         let repair = Repair { history: self, router, shard, order };
+        let is_led = led(router).contains(&shard);
         match found {
-            Found::History(kept) if repair.put_back_from_cache(&kept).await? => {
-                Ok(Some(RepairOutcome::PutBack.of(&kept.file.name, "")))
-            }
-            _ if !led(router).contains(&shard) => Ok(None),
-            Found::History(kept) => repair.history_file(&kept).await.map(Some),
+            Found::History(kept) => match repair.put_back_from_cache(&kept).await {
+                Ok(true) => Ok(Some(RepairOutcome::PutBack.of(&kept.file.name, ""))),
+                from_cache if !is_led => from_cache.map(|_| None),
+                // A store that refuses to overwrite a damaged file still takes a rebuilt one.
+                from_cache => repair.history_file(&kept, from_cache.err()).await.map(Some),
+            },
+            Found::Own(_) if !is_led => Ok(None),
             Found::Own(name) => repair.own_file(&own_file(shard, &name)).await.map(Some),
         }
+    }
+
+    /// The repairs that requests have begun on this node.
+    pub fn repair_jobs(&self) -> &RepairJobs {
+        &self.repair_jobs
     }
 
     /// Whether a repair runs on this node, whose staged files must stay.
@@ -194,7 +226,12 @@ impl History {
 }
 
 impl Repair<'_> {
-    async fn history_file(&self, kept: &Arc<KeptFile>) -> Result<Repaired, Problem> {
+    /// Does what only the leader can. `of_cache` says why its cached copy was not put back.
+    async fn history_file(
+        &self,
+        kept: &Arc<KeptFile>,
+        of_cache: Option<Problem>,
+    ) -> Result<Repaired, Problem> {
         let name = &kept.file.name;
         if !self.history.is_lost(self.router, self.shard, kept).await? {
             return Ok(RepairOutcome::Intact.of(name, ""));
@@ -203,11 +240,16 @@ impl Repair<'_> {
         if from_backup == Ok(true) {
             return Ok(RepairOutcome::PutBack.of(name, ""));
         }
+        if let Some(problem) =
+            of_cache.filter(|_| kept.file.is_raw() || kept.file.grain == Grain::Minute)
+        {
+            return Err(problem);
+        }
         let mut repaired = match (kept.file.is_raw(), self.order.give_up) {
             (true, GiveUp::Nothing) => RepairOutcome::Lost.of(name, RAW),
             (true, _) => self.give_up_events(name).await?,
             (false, GiveUp::RawEvents) => RepairOutcome::Lost.of(name, &has_windows(name)),
-            (false, _) => Box::pin(self.replace_lost(kept)).await?,
+            (false, _) => Box::pin(self.replace_lost(kept)).await,
         };
         if let (RepairOutcome::Lost, Err(why)) = (repaired.outcome, from_backup) {
             repaired.why = format!("{}; a backup may have it, but {why}", repaired.why);
@@ -234,7 +276,9 @@ impl Repair<'_> {
         history.open_events.forget(name);
         let record = record(router, order.by, shard, name).map_err(|problem| problem.detail);
         let given_up = history.give_up_after(router, shard, name, order.backups, record);
-        given_up.await.map_err(unavailable)?;
+        if !given_up.await.map_err(unavailable)? {
+            return Err(unavailable(format!("{name} is back, or has been replaced: try again")));
+        }
         history.forget_failures(name);
         Ok(RepairOutcome::GivenUp.of(name, RAW))
     }

@@ -11,9 +11,10 @@ use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::losses::Losses;
 use tallymesh_lake::is_whole;
 use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
-use tallymesh_protocol::history::{HistoryFile, Move};
+use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_LOST;
 use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_storage::raw::LeavingRaw;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
@@ -40,6 +41,10 @@ pub fn own_file(shard: ShardId, name: &str) -> String {
 
 fn silent(shard: ShardId) -> String {
     format!("shard {shard} does not answer")
+}
+
+fn cannot_yet(shard: ShardId) -> String {
+    format!("shard {shard} cannot drop it yet")
 }
 
 /// The oldest damaged file of raw events in the directory of a shard, named as by [`own_file`].
@@ -95,6 +100,11 @@ pub(super) async fn check_no_backup(
     }
 }
 
+/// Whether a file is beside its shard on this node, and intact.
+fn is_whole_here(kept: &KeptFile) -> Result<bool, String> {
+    Ok(kept.content_unless_lost()?.is_some_and(|bytes| is_whole(&kept.file, &bytes)))
+}
+
 /// Checks that this node has no intact copy of a file, and that every other replica says that it
 /// has none. Giving it up would delete that too.
 pub(super) async fn check_no_copy(
@@ -104,7 +114,7 @@ pub(super) async fn check_no_copy(
     file: &HistoryFile,
 ) -> Result<(), String> {
     if let Some(kept) = kept_file(router, shard, &file.name).await?
-        && kept.content_unless_lost()?.is_some_and(|bytes| is_whole(file, &bytes))
+        && is_whole_here(&kept)?
     {
         return Err(format!("{} can be read again", file.name));
     }
@@ -166,6 +176,17 @@ async fn kept_file(
     look(router, shard, find).await.ok_or_else(|| silent(shard))
 }
 
+/// See [`ShardState::losing_raw`].
+async fn losing_now(
+    router: &ShardRouter,
+    shard: ShardId,
+    name: &str,
+) -> Result<Option<Result<HistoryEntry, Box<LeavingRaw>>>, String> {
+    let name = name.to_owned();
+    let losing = move |state: &ShardState| state.losing_raw(&name);
+    look(router, shard, losing).await.ok_or_else(|| silent(shard))
+}
+
 impl History {
     /// Checks whether a file of history can be read now. A file that the shard does not have counts
     /// as readable, so that nobody waits for it.
@@ -198,10 +219,11 @@ impl History {
         name: &str,
         backups: &dyn BackupCopies,
     ) -> Result<(), String> {
-        self.give_up_after(router, shard, name, backups, async { Ok(()) }).await
+        self.give_up_after(router, shard, name, backups, async { Ok(()) }).await.map(drop)
     }
 
-    /// Like [`Self::give_up`]. `before` runs once it is certain that the file is lost.
+    /// Like [`Self::give_up`]. `before` runs once it is certain that the file is lost. Returns
+    /// `false` if there is nothing to give up, because the file is readable or has been replaced.
     pub(super) async fn give_up_after(
         &self,
         router: &ShardRouter,
@@ -209,59 +231,78 @@ impl History {
         name: &str,
         backups: &dyn BackupCopies,
         before: impl Future<Output = Result<(), String>>,
-    ) -> Result<(), String> {
+    ) -> Result<bool, String> {
         let own = own_file(shard, "");
         let name = name.strip_prefix(own.as_str()).unwrap_or(name);
-        let cannot_yet = || format!("shard {shard} cannot drop it yet");
-        let mut entry = loop {
-            let of_name = name.to_owned();
-            let losing =
-                look(router, shard, move |state: &ShardState| state.losing_raw(&of_name)).await;
-            let Some(losing) = losing.ok_or_else(|| silent(shard))? else {
-                return Ok(());
-            };
+        let Some(mut entry) = self.losing(router, shard, name).await? else { return Ok(false) };
+        let Move::LoseRaw { ref mut below, arrived_ms, .. } = entry.what else { return Ok(false) };
+        let mut was_stored = false;
+        if let Some(below) = below {
+            // After a change of the leader, this may be an intact file of the same name.
+            if damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
+                return Ok(false);
+            }
+            *below = damaged_everywhere_below(router, shard, *below).await?;
+        } else {
+            let Some(kept) = kept_file(router, shard, name).await? else { return Ok(false) };
+            let Err(unread) = self.read_events(router, &kept).await else { return Ok(false) };
+            // A deletion may get here days after the request, when the file is back and only the store
+            // is away.
+            let is_archived = unread.restore.is_some();
+            if !is_archived {
+                check_no_backup(backups, shard, &kept.file).await?;
+            }
+            check_no_copy(self, router, shard, &kept.file).await?;
+            // This comes last, because somebody may put the file back while backups are read.
+            if !is_archived
+                && !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)?
+            {
+                return Err(unread.why);
+            }
+            was_stored = kept.is_stored();
+        }
+        // Those checks take long, and a busy shard has changed other files meanwhile.
+        let _moves = self.lock_moves(shard).await;
+        if let Some(now) = kept_file(router, shard, name).await?
+            && (now.is_stored() != was_stored || is_whole_here(&now)?)
+        {
+            return Ok(false);
+        }
+        let Some(Ok(now)) = losing_now(router, shard, name).await? else { return Ok(false) };
+        entry.number = now.number;
+        before.await?;
+        record_loss(router, shard, arrived_ms).await?;
+        if !apply(router, shard, &entry, &[]).await {
+            return Err(cannot_yet(shard));
+        }
+        self.forget_failed_move(shard);
+        tracing::warn!(%shard, file = name, "gave up an unreadable file of raw events, as requested");
+        Ok(true)
+    }
+
+    /// Returns the entry that drops a file of raw events, or `None` if there is no such file. Older
+    /// events are moved to files of history first, because only the oldest can be dropped.
+    async fn losing(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        name: &str,
+    ) -> Result<Option<HistoryEntry>, String> {
+        loop {
+            let _moves = self.lock_moves(shard).await;
+            let Some(losing) = losing_now(router, shard, name).await? else { return Ok(None) };
             if !router.agreed().state().all_read(FORMAT_LOST) {
                 return Err("some nodes of the cluster are of an older version, which cannot \
                             give it up: upgrade them first"
                     .to_owned());
             }
             let older = match losing {
-                Ok(entry) => break entry,
+                Ok(entry) => return Ok(Some(entry)),
                 Err(older) => *older,
             };
-            // Older events have to be moved to files of history first.
             if !self.write_raw_events(router, shard, older, router.clock().wall_ms()).await {
-                return Err(cannot_yet());
+                return Err(cannot_yet(shard));
             }
-        };
-        let Move::LoseRaw { ref mut below, arrived_ms, .. } = entry.what else { return Ok(()) };
-        if let Some(below) = below {
-            // After a change of the leader, this may be an intact file of the same name.
-            if damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
-                return Ok(());
-            }
-            *below = damaged_everywhere_below(router, shard, *below).await?;
-        } else {
-            let Some(kept) = kept_file(router, shard, name).await? else { return Ok(()) };
-            let Err(unread) = self.read_events(router, &kept).await else { return Ok(()) };
-            // A deletion may get here days after the request, when the file is back and only the store
-            // is away.
-            let is_archived = unread.restore.is_some();
-            if !is_archived {
-                if !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)? {
-                    return Err(unread.why);
-                }
-                check_no_backup(backups, shard, &kept.file).await?;
-            }
-            check_no_copy(self, router, shard, &kept.file).await?;
         }
-        before.await?;
-        record_loss(router, shard, arrived_ms).await?;
-        if !apply(router, shard, &entry, &[]).await {
-            return Err(cannot_yet());
-        }
-        self.forget_failed_move(shard);
-        tracing::warn!(%shard, file = name, "gave up an unreadable file of raw events, as requested");
-        Ok(())
     }
 }

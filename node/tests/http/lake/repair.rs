@@ -1,5 +1,7 @@
 //! `tallymesh lake repair` puts lost files back or rebuilds them, or gives them up and has answers say so.
 
+#[cfg(feature = "lake")]
+use tallymesh_node::backup::{place::Place, vault::Vault, vault::list};
 use tallymesh_protocol::time::{DAY_MS, Grain, MINUTE_MS, rfc3339};
 use tempfile::TempDir;
 
@@ -120,7 +122,7 @@ async fn minutes_and_events_come_back_from_a_backup_and_are_not_given_up_while_i
 
 #[cfg(feature = "lake")]
 #[tokio::test(flavor = "multi_thread")]
-async fn files_beside_the_shards_come_back_from_the_last_backup_also_in_a_restored_cluster() {
+async fn files_beside_the_shards_come_back_from_an_older_backup_also_in_a_restored_cluster() {
     let (backups, mut node) =
         (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
     send(&node, 0, 600).await;
@@ -138,6 +140,22 @@ async fn files_beside_the_shards_come_back_from_the_last_backup_also_in_a_restor
     bring(&node, backups.path(), &restored).await.expect("restores");
     restored.backup.url = backups.path().display().to_string();
     restored.backup.every = Period::ZERO;
+    // A cluster may be restored from an older backup, whose files have been merged since.
+    let place = Place::open(&restored.backup.url).expect("opens");
+    let made = list(&place).await.expect("lists").remove(0);
+    let vault = Vault::new(&place, &made.cluster);
+    let mut later = vault.read(&made.id).await.expect("reads");
+    later
+        .shards
+        .iter_mut()
+        .for_each(|of| of.files.retain(|of| !of.file.name.starts_with("rollups-")));
+    later.id = "2999-01-01T00-00-00Z".to_owned();
+    vault.write(&later).await.expect("writes");
+    // More than a search would pass if they counted as failures.
+    for day in 1..=4 {
+        let name = format!("backups/{}/2998-01-0{day}T00-00-00Z.json", made.cluster);
+        std::fs::write(backups.path().join(name), "of another key").expect("writes");
+    }
 
     for config in [node.config.clone(), restored] {
         node.stop().await;
@@ -271,4 +289,20 @@ async fn a_repair_goes_on_beside_an_unreadable_file_and_does_not_give_it_up() {
     assert!(code == 1 && said.contains("could not be checked"), "{said}");
     let lost = node.get("/v1/lake/lost").await;
     assert!(lost.body["data"] == json!([]) && lost.body["unchecked"][0].is_string(), "{lost:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_goes_on_between_requests_that_do_not_wait_for_it() {
+    let mut node = TestNode::start_with(roomy).await;
+    send(&node, 0, 600).await;
+    let _store = move_to_store(&mut node).await;
+    lose(&mut node, "rollups_1h").await;
+    let order = json!({"file": node.get("/v1/lake/lost").await.body["data"][0]["file"]});
+    let refused = node.post_json("/v1/lake/repair?wait_ms=1s", &order).await;
+    assert_eq!(refused.problem(), (422, "bad_parameter"));
+    let ask = async || node.post_json("/v1/lake/repair?wait_ms=0", &order).await;
+    assert_eq!(ask().await.status, 202);
+    in_time("the repair", async { while node.get(FIRST_DAY).await.status == 503 {} }).await;
+    let done = node.post_json("/v1/lake/repair", &order).await;
+    assert_eq!(done.body["outcome"], "rebuilt", "{done:?}");
 }

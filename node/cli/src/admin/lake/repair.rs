@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use reqwest::Method;
+use reqwest::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tallymesh_protocol::error::ErrorCode;
@@ -12,7 +12,7 @@ use tallymesh_protocol::time::Grain;
 use crate::admin::cluster::status;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::progress::{Progress, Unit};
-use crate::output::{Format, OutputArgs, Table, confirm, print_json, printable};
+use crate::output::{Format, OutputArgs, Table, confirm, grouped, print_json, printable};
 
 const EXAMPLES: &str = "\
 A Parquet file is put back if a node's cache or a backup has it. Otherwise hours are rebuilt from
@@ -36,10 +36,18 @@ Examples:
 
 /// A search is repeated because it fails while a shard gets another leader.
 const SEARCH_ATTEMPTS: usize = 3;
-const SEARCH_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before a search or a failed request is repeated.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long a node waits for a repair before it reports the progress, in milliseconds.
+const WAIT_MS: u64 = 1_000;
+/// Time after which the connection to a node that has reported progress counts as broken.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum number of requests about one repair that may fail on their way.
+const BROKEN_REQUESTS_MAX: usize = 30;
 const LOST: &str = "lost";
-/// The outcome of a request that failed. Such a file is not given up.
+/// The outcome of a request that failed. The command does not go on to give such a file up.
 const FAILED: &str = "failed";
+const GONE: &str = "no leader has it now; a request whose answer was lost may have taken effect";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -80,6 +88,8 @@ struct Found {
     files: Vec<File>,
     /// One reason for each shard of which some files could not be checked.
     unchecked: Vec<String>,
+    /// Whether some shards were not searched by any node.
+    lacks_shards: bool,
 }
 
 impl Found {
@@ -88,10 +98,13 @@ impl Found {
     }
 }
 
-#[derive(Deserialize, Serialize)]
+#[derive(Default, Deserialize, Serialize)]
 struct File {
     #[serde(rename = "file")]
     name: String,
+    /// Older nodes do not say.
+    #[serde(skip_serializing)]
+    shard: Option<u16>,
     grain: Option<Grain>,
     from: Option<String>,
     to: Option<String>,
@@ -109,6 +122,32 @@ struct Repaired {
     outcome: String,
     files: Vec<String>,
     why: String,
+}
+
+#[derive(Deserialize)]
+struct Running {
+    rebuilt: u64,
+    total: u64,
+    waits_because: Option<String>,
+}
+
+impl Running {
+    fn describe(&self) -> String {
+        let [rebuilt, total] =
+            [self.rebuilt, self.total].map(|events| grouped(&events.to_string()));
+        match &self.waits_because {
+            Some(why) => format!("waiting: {}", printable(why)),
+            None if self.total == 0 => "looking for a copy".to_owned(),
+            None => format!("rebuilt {rebuilt} of {total} events"),
+        }
+    }
+}
+
+/// Whom to ask about a file.
+#[derive(Clone, Copy)]
+enum Whom {
+    Followers,
+    Leader,
 }
 
 /// What a node may do about a file.
@@ -129,7 +168,7 @@ struct Fleet {
 pub async fn run(args: RepairArgs) -> Result<(), CliError> {
     let fleet = Fleet::of(&args.server).await?;
     eprintln!("Looking for missing or damaged files.");
-    let Found { mut files, unchecked } = fleet.search().await?;
+    let Found { mut files, unchecked, .. } = fleet.search().await?;
     for why in &unchecked {
         eprintln!("Not all files could be checked in {}", printable(why));
     }
@@ -169,21 +208,56 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
 
 /// Has a file repaired by whichever node can be reached and can do so. Returns whether one has.
 pub async fn try_repair(server: &ServerArgs, file: &str) -> Result<bool, CliError> {
+    let mut progress = Progress::new("Repairing", None, Unit::Events);
+    let mut is_repaired = false;
     for node in Fleet::of(server).await?.nodes {
-        if ask(&node, file, Means::default())
-            .await
-            .is_ok_and(|done| matches!(&*done.outcome, "put_back" | "rebuilt"))
-        {
-            return Ok(true);
+        let done = ask(&node, file, Means::default(), &mut progress).await;
+        is_repaired = done.is_ok_and(|done| matches!(&*done.outcome, "put_back" | "rebuilt"));
+        if is_repaired {
+            break;
         }
     }
-    Ok(false)
+    progress.finish();
+    Ok(is_repaired)
 }
 
-async fn ask(node: &Client, file: &str, means: Means<'_>) -> Result<Repaired, CliError> {
+/// Has a node repair a file, and repeats the request until it is done. Older nodes only answer then.
+async fn ask(
+    node: &Client,
+    file: &str,
+    means: Means<'_>,
+    progress: &mut Progress,
+) -> Result<Repaired, CliError> {
     let mut body = json!(means);
     body["file"] = json!(file);
-    node.json(node.send(node.request(Method::POST, "/v1/lake/repair").json(&body)).await?).await
+    let (mut is_running, mut broken) = (false, 0);
+    loop {
+        let request = node.request(Method::POST, "/v1/lake/repair");
+        let request = request.query(&[("wait_ms", WAIT_MS)]).json(&body);
+        let request = if is_running { request.timeout(ANSWER_TIMEOUT) } else { request };
+        let running = match node.send(request).await {
+            Ok(answer) if answer.status() != StatusCode::ACCEPTED => {
+                return node.json(answer).await;
+            }
+            Ok(answer) => node.json::<Running>(answer).await,
+            Err(error) => Err(error),
+        };
+        match running {
+            Ok(running) => {
+                is_running = true;
+                progress.describe(running.describe());
+            }
+            // These come from the network or a proxy, while the node goes on.
+            Err(error @ (CliError::Unreachable { .. } | CliError::Failed(_)))
+                if is_running && broken < BROKEN_REQUESTS_MAX =>
+            {
+                broken += 1;
+                progress.describe(format!("waiting: {}", printable(&first_line(&error))));
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 fn print(files: &[File], format: Format) -> Result<(), CliError> {
@@ -216,71 +290,130 @@ impl Fleet {
         for _ in 1..SEARCH_ATTEMPTS {
             match self.search_once().await {
                 Err(CliError::Refused(problem)) if problem.code == ErrorCode::ShardUnavailable => {}
-                Err(CliError::Unknown(_)) => {}
+                Ok(found) if found.lacks_shards => {}
                 found => return found,
             }
-            tokio::time::sleep(SEARCH_PAUSE).await;
+            tokio::time::sleep(PAUSE).await;
         }
         self.search_once().await
     }
 
     async fn search_once(&self) -> Result<Found, CliError> {
-        let (mut files, mut shards, mut unchecked) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let (mut files, mut leaders, mut unchecked) = (Vec::new(), BTreeMap::new(), Vec::new());
+        let mut progress = Progress::new("Searching", Some(self.shards as u64), Unit::Events);
         for (leader, node) in self.nodes.iter().enumerate() {
             let mut cursor = None;
             loop {
                 let query = Vec::from_iter(cursor.map(|cursor: String| ("cursor", cursor)));
                 let request = node.request(Method::GET, "/v1/lake/lost").query(&query);
                 let found: Searched = node.json(node.send(request).await?).await?;
-                shards.extend(found.shards);
+                leaders.extend(found.shards.into_iter().map(|shard| (shard, leader)));
                 unchecked.extend(found.unchecked);
                 let lost = |file| File { leader, outcome: LOST.to_owned(), ..file };
                 files.extend(found.data.into_iter().map(lost));
+                progress.move_to(leaders.len() as u64);
+                progress.describe(format!("{} lost", grouped(&files.len().to_string())));
                 cursor = found.cursor;
                 if cursor.is_none() {
                     break;
                 }
             }
         }
-        if shards.len() + unchecked.len() < self.shards {
-            let why = "some shards have no leader, or have just got another one: try again";
-            return Err(CliError::Unknown(why.to_owned()));
+        progress.finish();
+        // Several pages may tell of the same shard.
+        unchecked.dedup_by(|one, other| one.split(':').next() == other.split(':').next());
+        let lacks_shards = leaders.len() + unchecked.len() < self.shards;
+        if lacks_shards {
+            unchecked
+                .push("some shards: they have no leader, or have just got another one".to_owned());
         }
-        // A shard that has got another leader between two pages is listed twice.
-        let by_name = BTreeMap::from_iter(files.into_iter().map(|file| (file.name.clone(), file)));
+        // A follower also lists the files that it has failed to read.
+        let by_name = BTreeMap::from_iter(files.into_iter().map(|file| {
+            let leader = file.shard.and_then(|shard| leaders.get(&shard).copied());
+            (file.name.clone(), File { leader: leader.unwrap_or(file.leader), ..file })
+        }));
         let mut files = Vec::from_iter(by_name.into_values());
         files.sort_by_key(|file| file.grain);
-        Ok(Found { files, unchecked })
+        Ok(Found { files, unchecked, lacks_shards })
     }
 
     /// Repairs the files that are lost, and notes their outcomes.
-    async fn repair(&self, files: &mut [File], means: Means<'_>) {
+    async fn repair(&self, files: &mut Vec<File>, means: Means<'_>) {
         // All caches come first, because a leader rebuilds or gives up several files together.
         if self.nodes.len() > 1 && !means.give_up {
-            let ask_others = async |file: &File| self.ask_others(file, means).await;
-            for_each_lost("Asking replicas", files, ask_others).await;
+            self.ask_about_each(Whom::Followers, files, means).await;
         }
-        let ask_leader = async |file: &File| {
-            let done = ask(&self.nodes[file.leader], &file.name, means).await;
-            Some(done.unwrap_or_else(|error| Repaired {
-                outcome: FAILED.to_owned(),
-                files: vec![file.name.clone()],
-                why: first_line(&error),
-            }))
+        self.ask_about_each(Whom::Leader, files, means).await;
+    }
+
+    /// Makes one attempt at each lost file, and notes the outcome. An answer may be about several
+    /// files, which are then not tried again. Those that the search has missed are added, so that
+    /// none is given up unseen.
+    async fn ask_about_each(&self, whom: Whom, files: &mut Vec<File>, means: Means<'_>) {
+        let what = match whom {
+            Whom::Followers => "Asking replicas",
+            Whom::Leader if means.give_up => "Giving up",
+            Whom::Leader => "Repairing",
         };
-        let what = if means.give_up { "Giving up" } else { "Repairing" };
-        for_each_lost(what, files, ask_leader).await;
+        let mut progress =
+            Progress::new(what, Some(files.len() as u64), Unit::Events).counting("files");
+        let mut places: HashMap<String, usize> =
+            files.iter().map(|of| of.name.clone()).zip(0..).collect();
+        let mut answered = BTreeSet::new();
+        for at in 0..files.len() {
+            progress.update(at as u64, at as u64);
+            if files[at].outcome != LOST || answered.contains(&at) {
+                continue;
+            }
+            let done = match whom {
+                Whom::Followers => self.ask_others(&files[at], means, &mut progress).await,
+                Whom::Leader => Some(self.ask_leader(&files[at], means, &mut progress).await),
+            };
+            let Some(done) = done else { continue };
+            for name in done.files {
+                let place = *places.entry(name.clone()).or_insert_with(|| {
+                    let File { grain, leader, .. } = files[at];
+                    files.push(File { name, grain, leader, ..File::default() });
+                    files.len() - 1
+                });
+                (files[place].outcome, files[place].why) = (done.outcome.clone(), done.why.clone());
+                answered.insert(place);
+            }
+        }
+        progress.finish();
+    }
+
+    async fn ask_leader(&self, file: &File, means: Means<'_>, progress: &mut Progress) -> Repaired {
+        let error = match ask(&self.nodes[file.leader], &file.name, means, progress).await {
+            Ok(done) => return done,
+            Err(error) => error,
+        };
+        let why = if is_not_found(&error) {
+            // The shard may have got another leader since the search.
+            if let Some(done) = self.ask_others(file, means, progress).await {
+                return done;
+            }
+            GONE.to_owned()
+        } else {
+            first_line(&error)
+        };
+        Repaired { outcome: FAILED.to_owned(), files: vec![file.name.clone()], why }
     }
 
     /// Asks the nodes other than the leader, which may have the file in their caches. One that
     /// fails holds up nobody: the leader gives up nothing that a replica still has.
-    async fn ask_others(&self, file: &File, means: Means<'_>) -> Option<Repaired> {
-        for (_, node) in self.nodes.iter().enumerate().filter(|(at, _)| *at != file.leader) {
-            match ask(node, &file.name, means).await {
+    async fn ask_others(
+        &self,
+        file: &File,
+        means: Means<'_>,
+        progress: &mut Progress,
+    ) -> Option<Repaired> {
+        for at in (0..self.nodes.len()).filter(|at| *at != file.leader) {
+            match ask(&self.nodes[at], &file.name, means, progress).await {
                 Ok(done) => return Some(done),
-                Err(CliError::Refused(problem)) if problem.code == ErrorCode::NotFound => {}
+                Err(error) if is_not_found(&error) => {}
                 Err(error) => {
-                    eprintln!("{}", printable(&format!("{}: {}", file.name, first_line(&error))))
+                    progress.say(&printable(&format!("{}: {}", file.name, first_line(&error))));
                 }
             }
         }
@@ -288,34 +421,13 @@ impl Fleet {
     }
 }
 
+fn is_not_found(error: &CliError) -> bool {
+    matches!(error, CliError::Refused(problem) if problem.code == ErrorCode::NotFound)
+}
+
 /// An error without the advice that may follow it, which would be repeated for every file.
 fn first_line(error: &CliError) -> String {
     error.to_string().lines().next().unwrap_or_default().to_owned()
-}
-
-/// Makes one attempt at each lost file, and notes the outcome. An answer may be about several
-/// files, which are then not tried again.
-async fn for_each_lost(
-    what: &'static str,
-    files: &mut [File],
-    attempt: impl AsyncFn(&File) -> Option<Repaired>,
-) {
-    let mut progress =
-        Progress::new(what, Some(files.len() as u64), Unit::Events).counting("files");
-    let places: HashMap<String, usize> = files.iter().map(|of| of.name.clone()).zip(0..).collect();
-    let mut is_answered = vec![false; files.len()];
-    for at in 0..files.len() {
-        progress.update(at as u64, at as u64);
-        if files[at].outcome != LOST || is_answered[at] {
-            continue;
-        }
-        let Some(done) = attempt(&files[at]).await else { continue };
-        for &place in done.files.iter().filter_map(|name| places.get(name)) {
-            (files[place].outcome, files[place].why) = (done.outcome.clone(), done.why.clone());
-            is_answered[place] = true;
-        }
-    }
-    progress.finish();
 }
 
 #[cfg(test)]

@@ -22,12 +22,14 @@ use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::lost::{Missing, Rebuilding, Remains};
 use tallymesh_storage::windows::KeptFile;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    GiveUp, Repair, RepairOutcome, Repaired, UPGRADE_FIRST, blocking, look, record, unavailable,
+    GiveUp, Repair, RepairOutcome, RepairProgress, Repaired, UPGRADE_FIRST, blocking, look, record,
+    unavailable,
 };
 use crate::lake::unreadable_files::{check_no_backup, check_no_copy};
-use crate::lake::{FeedError, Feeder, MOVE_BYTES_MAX, Unopened, name_dimensions};
+use crate::lake::{FeedError, Feeder, MOVE_BYTES_MAX, Unopened, led, name_dimensions};
 
 /// Memory for the windows of one step, in bytes. As much again may wait to be written.
 const FOUND_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 32 << 20 };
@@ -35,17 +37,47 @@ const FOUND_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 32 << 20 };
 const STAGED_FILES_MAX: usize = 2_048;
 /// Maximum wait for one file of the windows that are left.
 const FILE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum wait for a step that keeps failing, and minimum number of attempts at it.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(600);
+const ATTEMPTS_MIN: u32 = 3;
+/// Limits of the pause between these attempts, which doubles.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// Why a rebuild has stopped.
+/// Why a step of a rebuild has stopped.
 enum Obstacle {
     /// This file of the finer grain is lost too.
     FinerLost(String),
+    /// The store or the shard has not answered. The step can be repeated.
+    Unread(Problem),
     Failed(Problem),
 }
 
-impl From<Problem> for Obstacle {
-    fn from(problem: Problem) -> Self {
-        Self::Failed(problem)
+/// Decides whether to repeat a step. A rebuild waits for as long as it has worked, because that is
+/// what beginning again would cost.
+struct Patience {
+    began: Instant,
+    worked: Duration,
+    /// Since when the current step fails, and how often it has.
+    failing: Option<(Instant, u32)>,
+}
+
+impl Patience {
+    fn new(now: Instant) -> Self {
+        Self { began: now, worked: Duration::ZERO, failing: None }
+    }
+
+    fn succeeded(&mut self, now: Instant) {
+        (self.worked, self.failing) = (now - self.began, None);
+    }
+
+    /// Returns the pause before the next attempt, if there is to be one.
+    fn failed(&mut self, now: Instant) -> Option<Duration> {
+        let (since, failures) = self.failing.get_or_insert((now, 0));
+        let pause = PAUSE_MIN.saturating_mul(2_u32.saturating_pow(*failures)).min(PAUSE_MAX);
+        *failures += 1;
+        let is_worth_it = now - *since < self.worked.min(FAILING_TIME_MAX);
+        (*failures < ATTEMPTS_MIN || is_worth_it).then_some(pause)
     }
 }
 
@@ -59,16 +91,20 @@ struct Rebuild<'a> {
     put_back: BTreeSet<String>,
     unwritten: Rebuilt,
     staged: Vec<HistoryFile>,
+    /// Number of events in the windows that were found.
+    found: u64,
 }
 
 impl Repair<'_> {
     /// Rebuilds a lost file, and those that share windows with it. Unless that finds all their
     /// events, they are only replaced if somebody gives them up.
-    pub(super) async fn replace_lost(&self, first: &Arc<KeptFile>) -> Result<Repaired, Problem> {
-        let Self { history, router, shard, .. } = *self;
+    pub(super) async fn replace_lost(&self, first: &Arc<KeptFile>) -> Repaired {
+        let Self { history, router, .. } = *self;
         if !router.agreed().state().all_read(FORMAT_REPAIR) {
-            return Ok(RepairOutcome::Lost.of(&first.file.name, UPGRADE_FIRST));
+            return RepairOutcome::Lost.of(&first.file.name, UPGRADE_FIRST);
         }
+        // Those of an interrupted repair would take the room that this one needs.
+        self.drop_staged().await;
         let mut rebuild = Rebuild {
             repair: self,
             first: &first.file,
@@ -77,20 +113,26 @@ impl Repair<'_> {
             put_back: BTreeSet::new(),
             unwritten: Rebuilt::default(),
             staged: Vec::new(),
+            found: 0,
         };
-        let repaired = match rebuild.find_windows().await {
+        let replaced = match rebuild.find_windows().await {
             Ok(()) => rebuild.replace().await,
             Err(Obstacle::FinerLost(name)) => {
                 let why = format!("it needs {name}, which is lost too");
                 Ok(rebuild.outcome(RepairOutcome::Lost, why))
             }
-            Err(Obstacle::Failed(problem)) => Err(problem),
+            Err(Obstacle::Unread(problem) | Obstacle::Failed(problem)) => Err(problem),
         };
-        if let Ok(Some(entry)) = look(router, shard, ShardState::dropping_staged).await {
-            // If this fails, maintenance drops them.
+        self.drop_staged().await;
+        // The outcome names all files of the rebuild, or it would be tried again for each of them.
+        replaced.unwrap_or_else(|problem| rebuild.outcome(RepairOutcome::Failed, problem.detail))
+    }
+
+    /// Drops the staged files. If this fails, maintenance does it.
+    async fn drop_staged(&self) {
+        if let Ok(Some(entry)) = look(self.router, self.shard, ShardState::dropping_staged).await {
             let _ = self.propose(entry.what, &[], |_| Ok(())).await;
         }
-        repaired
     }
 }
 
@@ -98,25 +140,62 @@ impl Rebuild<'_> {
     /// Reads the finer grain step by step, and stages what does not fit into memory.
     async fn find_windows(&mut self) -> Result<(), Obstacle> {
         let Repair { router, shard, .. } = *self.repair;
+        let mut patience = Patience::new(Instant::now());
+        self.report(None);
         loop {
-            let rebuilding = self.rebuilding.clone();
-            let remains = look(router, shard, move |state| rebuilding.remains(state)).await?;
-            let Some(Remains { finer, own, missing }) = remains else { return Ok(()) };
-            let (own_files, feeder) = (own.files().to_vec(), &mut self.feeder);
-            let missing = async {
-                let missing = feeder.fold(finer, Wants::ALL, missing, Missing::add).await?;
-                feeder.fold(own, Wants::ALL, missing, Missing::subtract).await
-            };
-            match missing.await {
-                Ok(missing) => self.unwritten.add(self.rebuilding.advance(missing)),
-                Err(FeedError::Unopened(unopened)) => self.get_past(unopened, &own_files).await?,
-                Err(error) => return Err(unavailable(error.to_string()).into()),
+            match self.step().await {
+                Ok(false) => return Ok(()),
+                Ok(true) => {
+                    patience.succeeded(Instant::now());
+                    self.report(None);
+                }
+                Err(Obstacle::Unread(problem)) if led(router).contains(&shard) => {
+                    let pause = patience.failed(Instant::now());
+                    let pause = pause.ok_or_else(|| Obstacle::Unread(problem.clone()))?;
+                    self.report(Some(problem.detail));
+                    sleep(pause).await;
+                }
+                Err(obstacle) => return Err(obstacle),
             }
             if self.unwritten.bytes() >= FOUND_BYTES_MAX {
-                let files = self.write().await?;
-                self.stage(files).await?;
+                let files = self.write().await.map_err(Obstacle::Failed)?;
+                self.stage(files).await.map_err(Obstacle::Failed)?;
             }
         }
+    }
+
+    /// Finds the windows of a step, or learns of another lost file. Returns `false` at the end.
+    async fn step(&mut self) -> Result<bool, Obstacle> {
+        let Repair { router, shard, .. } = *self.repair;
+        let rebuilding = self.rebuilding.clone();
+        let remains = look(router, shard, move |state| rebuilding.remains(state)).await;
+        let Some(Remains { finer, own, missing }) = remains.map_err(Obstacle::Unread)? else {
+            return Ok(false);
+        };
+        let (own_files, feeder) = (own.files().to_vec(), &mut self.feeder);
+        let missing = async {
+            let missing = feeder.fold(finer, Wants::ALL, missing, Missing::add).await?;
+            feeder.fold(own, Wants::ALL, missing, Missing::subtract).await
+        };
+        match missing.await {
+            Ok(missing) => {
+                let found = self.rebuilding.advance(missing);
+                self.found += found.windows.values().map(|values| values.count).sum::<u64>();
+                self.unwritten.add(found);
+            }
+            Err(FeedError::Unopened(unopened)) => self.get_past(unopened, &own_files).await?,
+            Err(error) => return Err(Obstacle::Failed(unavailable(error.to_string()))),
+        }
+        Ok(true)
+    }
+
+    fn report(&self, waits_because: Option<String>) {
+        let (rebuilt, total) = (self.found, self.lost_events());
+        *self.repair.order.progress.lock() = RepairProgress { rebuilt, total, waits_because };
+    }
+
+    fn lost_events(&self) -> u64 {
+        self.rebuilding.files().map(|file| file.events).sum()
     }
 
     /// Prepares another attempt at a step that could not open a file. The step's other files of the
@@ -126,24 +205,27 @@ impl Rebuild<'_> {
         Unopened { kept, why, .. }: Unopened,
         own_files: &[Arc<KeptFile>],
     ) -> Result<(), Obstacle> {
-        let Repair { history, router, shard, .. } = *self.repair;
-        if self.put_back.contains(&kept.file.name) || !history.is_lost(router, shard, &kept).await?
-        {
-            return Err(unavailable(why).into());
+        if self.put_back.contains(&kept.file.name) || !self.is_lost(&kept).await? {
+            return Err(Obstacle::Unread(unavailable(why)));
         }
         self.do_without(&kept).await?;
         for other in own_files.iter().filter(|other| other.file.name != kept.file.name) {
-            if !self.feeder.has(other) && history.is_lost(router, shard, other).await? {
+            if !self.feeder.has(other) && self.is_lost(other).await? {
                 self.do_without(other).await?;
             }
         }
         Ok(())
     }
 
+    async fn is_lost(&mut self, kept: &KeptFile) -> Result<bool, Obstacle> {
+        let Repair { history, router, shard, .. } = *self.repair;
+        history.is_lost(router, shard, kept).await.map_err(Obstacle::Unread)
+    }
+
     /// Puts another lost file back, or else rebuilds it along with the first.
     async fn do_without(&mut self, kept: &Arc<KeptFile>) -> Result<(), Obstacle> {
         let (repair, name) = (self.repair, &kept.file.name);
-        if repair.put_back_from_cache(kept).await?
+        if repair.put_back_from_cache(kept).await == Ok(true)
             || repair.put_back_from_backup(kept).await == Ok(true)
         {
             self.put_back.insert(name.clone());
@@ -152,7 +234,8 @@ impl Rebuild<'_> {
         } else if kept.file.grain != self.first.grain {
             return Err(Obstacle::FinerLost(name.clone()));
         } else if !self.rebuilding.add(kept) {
-            return Err(unavailable(format!("{name} was lost during the repair: try again")).into());
+            let why = format!("{name} was lost during the repair: try again");
+            return Err(Obstacle::Failed(unavailable(why)));
         }
         Ok(())
     }
@@ -197,7 +280,7 @@ impl Rebuild<'_> {
         let mut files = self.write().await?;
         let rebuilt = self.staged.iter().chain(files.iter().map(|written| &written.file));
         let found: u64 = rebuilt.map(|file| file.events).sum();
-        let had: u64 = self.rebuilding.files().map(|file| file.events).sum();
+        let had = self.lost_events();
         let why = match self.first.grain {
             Grain::Minute => "minutes cannot be rebuilt".to_owned(),
             _ => format!("finer windows have {found} of {had} events"),
@@ -214,6 +297,14 @@ impl Rebuild<'_> {
             for file in &lost {
                 check_no_copy(history, router, shard, file).await.map_err(unavailable)?;
                 check_no_backup(order.backups, shard, file).await.map_err(unavailable)?;
+            }
+            // Somebody may have put a file back into the store since the rebuild began.
+            for kept in Vec::from_iter(self.rebuilding.lost().cloned()) {
+                if !history.is_lost(router, shard, &kept).await? {
+                    let why =
+                        format!("{} is back, or has been replaced: try again", kept.file.name);
+                    return Err(unavailable(why));
+                }
             }
             // A recorded loss stays, even if the files do.
             look(router, shard, self.is_current()).await??;
@@ -256,4 +347,24 @@ async fn record_loss(
         router.has_heard(|state| Losses::adding_windows(state, lost, now_ms).is_none()).await;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rebuild_waits_for_as_long_as_it_has_worked_within_limits() {
+        for (worked, waited) in [(0, 3), (100, 105), (100_000, 600)] {
+            let mut patience = Patience::new(Instant::now());
+            let since = patience.began + Duration::from_secs(worked);
+            patience.failed(patience.began);
+            patience.succeeded(since);
+            let mut now = since;
+            while let Some(pause) = patience.failed(now) {
+                now += pause;
+            }
+            assert_eq!((now - since).as_secs(), waited);
+        }
+    }
 }

@@ -60,6 +60,11 @@ impl Failures {
         self.0.lock().first.clone()
     }
 
+    /// Whether any request has failed, as opposed to what was only noted.
+    pub fn has_failed_request(&self) -> bool {
+        self.0.lock().counted_until.is_some()
+    }
+
     pub fn is_store_away(&self) -> bool {
         self.0.lock().is_store_away
     }

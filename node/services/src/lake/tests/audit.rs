@@ -48,7 +48,7 @@ async fn assert_partly_checked(node: &Node, missing: &str) {
     let told = differences.told;
     assert!(told.len() == 1 && told[0].what.contains(missing), "{told:?}");
     assert_eq!((layers[0].compared, layers[0].unknown), (0, 1));
-    let found = Box::pin(node.history.lost_files(&node.router, None)).await.expect("searches");
+    let found = node.lost_files(None, PATIENCE).await.expect("searches");
     assert!(found.data.len() == 1 && found.data[0].file == missing, "{found:?}");
     assert_eq!((found.shards.len(), found.unchecked.len()), (0, 1));
 }

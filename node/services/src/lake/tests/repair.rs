@@ -4,14 +4,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::{HistoryFile, Move};
+use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::lost::Rebuilding;
@@ -20,9 +23,11 @@ use tallymesh_storage::windows::KeptFile;
 use super::erasure::{erase_one, erase_second};
 use super::{NEW_YEAR_MS, Node, PATIENCE, file, until};
 use crate::config::units::{ByteSize, Keep, Period};
-use crate::lake::Feeder;
-use crate::lake::repair::{GiveUp, RepairOrder, RepairOutcome, Repaired};
+use crate::lake::repair::{
+    GiveUp, LostFiles, RepairOrder, RepairOutcome, RepairProgress, Repaired,
+};
 use crate::lake::unreadable_files::BackupCopies;
+use crate::lake::{Feeder, led};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -40,15 +45,44 @@ impl BackupCopies for InBackup {
     }
 }
 
+/// Backups without files, which let something happen during each search in them.
+struct Meanwhile<F>(F);
+
+impl<F, T> BackupCopies for Meanwhile<F>
+where
+    F: Fn() -> T + Send + Sync,
+    T: Future<Output = ()> + Send,
+{
+    fn copy_of<'a>(
+        &'a self,
+        _: ShardId,
+        _: &'a HistoryFile,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
+        Box::pin(async {
+            self.0().await;
+            Ok(None)
+        })
+    }
+}
+
 impl Node {
     pub async fn repair(
         &self,
         path: &str,
         give_up: GiveUp,
-        backups: &InBackup,
+        backups: &dyn BackupCopies,
     ) -> Result<Option<Repaired>, Problem> {
-        let order = RepairOrder { by: &Author::default(), give_up, backups };
+        let progress = &Mutex::default();
+        let order = RepairOrder { by: &Author::default(), give_up, backups, progress };
         Box::pin(self.history.repair(&self.router, path, order)).await
+    }
+
+    pub async fn lost_files(
+        &self,
+        cursor: Option<&str>,
+        page_time: Duration,
+    ) -> Result<LostFiles, Problem> {
+        Box::pin(self.history.lost_files(&self.router, cursor, page_time)).await
     }
 
     async fn files_of(&self, grain: Grain) -> Vec<Arc<KeptFile>> {
@@ -208,13 +242,151 @@ async fn pages_of_a_search_have_each_lost_file_once() {
     let lost = lose(&node, &store.path().join(node.router.cluster_id()), &all[1..]);
     let (mut names, mut ended, mut cursor) = (Vec::new(), Vec::new(), None);
     for _ in 0..3 {
-        let page = Box::pin(node.history.lost_files(&node.router, cursor.as_deref())).await;
-        let page = page.expect("searches");
+        let page = node.lost_files(cursor.as_deref(), PATIENCE).await.expect("searches");
         names.extend(page.data.into_iter().map(|missing| missing.file));
         ended.push(page.shards.len());
         cursor = page.cursor;
     }
     assert_eq!((names, ended, cursor), (lost.0.into_keys().collect(), vec![0, 0, 1], None));
-    assert!(Box::pin(node.history.lost_files(&node.router, Some("x"))).await.is_err());
+    assert!(node.lost_files(Some("x"), PATIENCE).await.is_err());
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_ends_when_its_time_is_up_although_nothing_is_lost() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Box::pin(Node::start(store.path(), 2, None)).await;
+    until("it leads both", async || led(&node.router).len() == 2).await;
+    for name in ["a", "b"] {
+        node.apply(SHARD, Move::Merge { names: Vec::new(), file: file(name) }).await;
+    }
+    let mut cursor = None;
+    for (shards, next) in [(0, Some("0:a")), (0, Some("0:b")), (1, Some("1:")), (1, None)] {
+        let page = node.lost_files(cursor, Duration::ZERO).await.expect("searches");
+        assert_eq!((page.data.len(), page.shards.len(), page.cursor.as_deref()), (0, shards, next));
+        cursor = next;
+    }
+    let as_new_leader = node.lost_files(Some("f0:b"), Duration::ZERO).await.expect("searches");
+    assert_eq!(as_new_leader.cursor.as_deref(), Some("0:a"));
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_that_only_a_follower_has_seen_is_listed() {
+    const NAME: &str = "default/rollups_1d/data/0-1.parquet";
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Box::pin(Node::trio(store.path())).await;
+    let (leader, follower) = (&nodes[0], &nodes[1]);
+    until("the first leads", async || leader.router.is_ready() && led(&leader.router) == [SHARD])
+        .await;
+    leader.apply(SHARD, Move::Merge { names: Vec::new(), file: file(NAME) }).await;
+    let stored = || {
+        let find = |state: &ShardState| state.kept_files().find(|kept| kept.is_stored()).cloned();
+        follower.router.local().glance(SHARD, find).flatten()
+    };
+    until("the file is in the store", async || {
+        for node in &nodes {
+            node.check_store().await;
+        }
+        let _ = leader.history.store_one_file(&leader.router, SHARD, leader.now_ms()).await;
+        stored().is_some()
+    })
+    .await;
+    let path = store.path().join(leader.router.cluster_id()).join(NAME);
+    std::fs::write(path, NAME.to_uppercase()).expect("writes");
+    let kept = stored().expect("is stored");
+    assert!(follower.history.whole_content(&follower.router, &kept).await.is_err());
+    for (node, files) in [(leader, 0), (follower, 1)] {
+        assert_eq!(node.lost_files(None, PATIENCE).await.expect("searches").data.len(), files);
+    }
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_entry_that_another_has_overtaken_is_not_confirmed() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let number = node.look(SHARD, ShardState::moves).await;
+    for (name, has_effect) in [("first", true), ("second", false)] {
+        let what = Move::Merge { names: Vec::new(), file: file(name) };
+        let entry = HistoryEntry { number, what };
+        assert_eq!(node.router.local().move_history(SHARD, &entry, &[name]).await, Ok(has_effect));
+    }
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_are_given_up_while_their_shard_changes_other_files() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    node.store_events(0..2).await;
+    let all = async || node.look(SHARD, |state| Vec::from_iter(state.kept_files().cloned())).await;
+    let before = all().await;
+    lose(&node, &store.path().join(node.router.cluster_id()), &before[..1]);
+    let busy = Meanwhile(|| node.apply(SHARD, Move::Forget { keys: Vec::new() }));
+    let done = node.repair(&before[0].file.name, GiveUp::RawEvents, &busy).await.expect("answers");
+    assert_eq!(done.map(|done| done.outcome), Some(RepairOutcome::GivenUp));
+    assert_eq!(all().await.len(), 1);
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_returns_to_the_store_at_the_last_moment_is_not_given_up() {
+    let store = tempfile::tempdir().expect("a directory");
+    let (node, folder) = with_a_chain_of_files(store.path()).await;
+    node.store_events(1..2).await;
+    let events = node.look(SHARD, |state| state.kept_files().find(|of| of.file.is_raw()).cloned());
+    for kept in [node.files_of(Grain::Minute).await.remove(0), events.await.expect("a file")] {
+        let (name, searches) = (&kept.file.name, AtomicU32::new(0));
+        let copy = lose(&node, &folder, std::slice::from_ref(&kept));
+        // The second search is among the last checks.
+        let restoring = Meanwhile(|| async {
+            if searches.fetch_add(1, Ordering::Relaxed) == 1 {
+                std::fs::write(folder.join(name), &copy.0[name]).expect("writes");
+            }
+        });
+        let done = node.repair(name, GiveUp::Anything, &restoring).await;
+        assert_eq!(searches.into_inner(), 2, "{done:?}");
+        let name = name.clone();
+        let has_it = move |state: &ShardState| state.kept_files().any(|of| of.file.name == name);
+        assert!(node.look(SHARD, has_it).await, "{done:?}");
+    }
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_waits_for_a_file_that_fails_and_names_all_its_files_if_that_lasts() {
+    let store = tempfile::tempdir().expect("a directory");
+    let (node, folder) = with_a_chain_of_files(store.path()).await;
+    let (before, hours) = (node.hours().await, node.files_of(Grain::Hour).await);
+    let minutes = node.files_of(Grain::Minute).await.pop().expect("a file");
+    let (name, path) = (&minutes.file.name, folder.join(&minutes.file.name));
+    let copy = lose(&node, &folder, std::slice::from_ref(&minutes));
+    lose(&node, &folder, &hours);
+    // Nobody can open a socket, whoever runs the test.
+    let (socket, intact) = (store.path().join("socket"), store.path().join("intact"));
+    std::os::unix::net::UnixListener::bind(&socket).expect("binds");
+    std::fs::rename(socket, &path).expect("renames");
+    std::fs::write(&intact, &copy.0[name]).expect("writes");
+    let (first, backups) = (&hours[0].file.name, &InBackup::default());
+
+    let done = node.repair(first, GiveUp::Anything, backups).await.expect("answers");
+    let done = done.expect("has the file");
+    assert!(done.outcome == RepairOutcome::Failed && done.files.len() > 1, "{done:?}");
+
+    let progress = &Mutex::<RepairProgress>::default();
+    let order = RepairOrder { by: &Author::default(), give_up: GiveUp::Nothing, backups, progress };
+    let (done, ()) =
+        tokio::join!(Box::pin(node.history.repair(&node.router, first, order)), async {
+            until("it waits", async || progress.lock().waits_because.is_some()).await;
+            let RepairProgress { rebuilt, total, .. } = progress.lock().clone();
+            assert!(0 < rebuilt && rebuilt < total, "{rebuilt} of {total}");
+            std::fs::rename(intact, path).expect("renames");
+        });
+    assert_eq!(done.expect("answers").map(|done| done.outcome), Some(RepairOutcome::Rebuilt));
+    let events: u64 = before.iter().map(|(_, events)| events).sum();
+    let RepairProgress { rebuilt, total, waits_because } = progress.lock().clone();
+    assert_eq!((rebuilt, total, waits_because), (events, events, None));
+    assert_eq!(node.hours().await, before);
     node.router.shutdown().await;
 }

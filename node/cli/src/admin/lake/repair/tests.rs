@@ -60,3 +60,26 @@ async fn all_pages_are_read_a_failing_replica_is_passed_and_files_that_share_win
     assert_eq!(outcomes, [(LOST, "together"), (LOST, "together"), ("put_back", "")]);
     assert_eq!(rebuilds.load(Ordering::Relaxed), 1);
 }
+
+#[tokio::test]
+async fn a_repair_is_followed_past_a_failing_proxy_at_the_new_leader_and_shows_all_its_files() {
+    let former = node(|_, body| match body {
+        "" => (StatusCode::OK, json!({"shards": [0], "data": [{"file": "a", "shard": 0}]})),
+        _ => (StatusCode::NOT_FOUND, json!(Problem::new(ErrorCode::NotFound, "no"))),
+    });
+    let requests = Arc::new(AtomicU32::new(0));
+    let leader = node(move |_, body| match body {
+        "" => (StatusCode::OK, json!({"shards": [], "data": []})),
+        _ => match requests.fetch_add(1, Ordering::Relaxed) {
+            0 | 2 => (StatusCode::ACCEPTED, json!({"rebuilt": 1, "total": 2})),
+            1 => (StatusCode::BAD_GATEWAY, json!("a proxy")),
+            _ => (StatusCode::OK, json!({"outcome": LOST, "files": ["a", "unseen"], "why": ""})),
+        },
+    });
+    let fleet = Fleet { nodes: vec![former.await, leader.await], shards: 2 };
+    let Found { mut files, unchecked, .. } = fleet.search_once().await.expect("searches");
+    assert!(unchecked.len() == 1 && unchecked[0].contains("no leader"), "{unchecked:?}");
+    fleet.ask_about_each(Whom::Leader, &mut files, Means::default()).await;
+    let outcomes = Vec::from_iter(files.iter().map(|file| (&*file.name, &*file.outcome)));
+    assert_eq!(outcomes, [("a", LOST), ("unseen", LOST)]);
+}
