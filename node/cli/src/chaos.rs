@@ -291,7 +291,7 @@ fn options(args: &ChaosArgs) -> Result<CampaignOptions, CliError> {
 
 /// Shows the progress, with a line for each fault.
 async fn show(mut progress: watch::Receiver<RunProgress>, time: Duration) {
-    let mut bar = Progress::new("Chaos", Some(time.as_secs()), Unit::Minutes);
+    let mut bar = Progress::new("Chaos", Some(time.as_secs()), Unit::Percent);
     let mut last = String::new();
     while progress.changed().await.is_ok() {
         let now = progress.borrow_and_update().clone();

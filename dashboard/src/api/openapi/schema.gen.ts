@@ -4690,6 +4690,11 @@ export interface components {
         };
         /** @description A file that is missing or damaged. */
         MissingFile: {
+            /**
+             * Format: int64
+             * @description Number of its events. Null if it is not known.
+             */
+            events: number | null;
             /** @description Name of the file. */
             file: string;
             /**
@@ -5697,15 +5702,9 @@ export interface components {
         RepairProgress: {
             /**
              * Format: int64
-             * @description Events whose windows have been rebuilt.
+             * @description Events whose windows have been rebuilt, of this file and of lost ones that share windows with it.
              */
             rebuilt: number;
-            /**
-             * Format: int64
-             * @description Events of the lost files, or 0 if no rebuild has begun. It grows when the rebuild comes
-             *     across more lost files of the same time.
-             */
-            total: number;
             /** @description Why it is held up. Null if it is not. */
             waits_because: string | null;
         };

@@ -69,7 +69,7 @@ pub async fn backfill(
     });
     let minutes = |ms: i64| u64::try_from(ms / 60_000).unwrap_or(0);
     let mut progress =
-        Progress::new("Backfilling the last 24 h", Some(minutes(BACKFILL_MS)), Unit::Minutes);
+        Progress::new("Backfilling the last 24 h", Some(minutes(BACKFILL_MS)), Unit::Percent);
     let mut totals = Totals::default();
     while let Some((batch, position_ms)) = receiver.recv().await {
         totals.add(sender.send(&batch).await?);

@@ -17,8 +17,8 @@ pub enum Unit {
     Events,
     /// Bytes of a file. The number of events is shown as text.
     Bytes,
-    /// Minutes of generated traffic.
-    Minutes,
+    /// Anything else, such as minutes of generated traffic.
+    Percent,
 }
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Progress {
         let counts = match unit {
             Unit::Events => "{human_pos}/{human_len}  ",
             Unit::Bytes => "{bytes}/{total_bytes}  ",
-            Unit::Minutes => "{percent:>3} %  ",
+            Unit::Percent => "{percent:>3} %  ",
         };
         let template = match total {
             Some(_) => format!("{{prefix}}  {{bar:32.cyan/blue}}  {counts}{{msg}}  {{eta}} left"),

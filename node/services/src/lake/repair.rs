@@ -84,11 +84,8 @@ impl RepairOutcome {
 /// How far a repair has got.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct RepairProgress {
-    /// Events whose windows have been rebuilt.
+    /// Events whose windows have been rebuilt, of this file and of lost ones that share windows with it.
     pub rebuilt: u64,
-    /// Events of the lost files, or 0 if no rebuild has begun. It grows when the rebuild comes
-    /// across more lost files of the same time.
-    pub total: u64,
     /// Why it is held up. Null if it is not.
     #[schema(required)]
     pub waits_because: Option<String>,

@@ -300,9 +300,10 @@ async fn a_repair_goes_on_between_requests_that_do_not_wait_for_it() {
     let order = json!({"file": node.get("/v1/lake/lost").await.body["data"][0]["file"]});
     let refused = node.post_json("/v1/lake/repair?wait_ms=1s", &order).await;
     assert_eq!(refused.problem(), (422, "bad_parameter"));
-    let ask = async || node.post_json("/v1/lake/repair?wait_ms=0", &order).await;
-    assert_eq!(ask().await.status, 202);
-    in_time("the repair", async { while node.get(FIRST_DAY).await.status == 503 {} }).await;
+    let is_lost = async || node.get(&format!("{FIRST_DAY}&step=1h")).await.status == 503;
+    assert!(is_lost().await);
+    assert_eq!(node.post_json("/v1/lake/repair?wait_ms=0", &order).await.status, 202);
+    in_time("the repair", async { while is_lost().await {} }).await;
     let done = node.post_json("/v1/lake/repair", &order).await;
     assert_eq!(done.body["outcome"], "rebuilt", "{done:?}");
 }

@@ -105,6 +105,7 @@ struct File {
     /// Older nodes do not say.
     #[serde(skip_serializing)]
     shard: Option<u16>,
+    events: Option<u64>,
     grain: Option<Grain>,
     from: Option<String>,
     to: Option<String>,
@@ -127,19 +128,35 @@ struct Repaired {
 #[derive(Deserialize)]
 struct Running {
     rebuilt: u64,
-    total: u64,
     waits_because: Option<String>,
 }
 
-impl Running {
-    fn describe(&self) -> String {
-        let [rebuilt, total] =
-            [self.rebuilt, self.total].map(|events| grouped(&events.to_string()));
-        match &self.waits_because {
-            Some(why) => format!("waiting: {}", printable(why)),
-            None if self.total == 0 => "looking for a copy".to_owned(),
-            None => format!("rebuilt {rebuilt} of {total} events"),
-        }
+impl File {
+    /// Its share of a progress bar.
+    fn weight(&self) -> u64 {
+        self.events.unwrap_or(0).max(1)
+    }
+}
+
+/// A progress bar over the events of the lost files.
+struct Bar {
+    progress: Progress,
+    /// Weight of the files that are done.
+    done: u64,
+}
+
+impl Bar {
+    fn new(what: &'static str, weight: Option<u64>) -> Self {
+        Self { progress: Progress::new(what, weight, Unit::Percent), done: 0 }
+    }
+
+    fn show(&mut self, Running { rebuilt, waits_because }: Running) {
+        self.progress.move_to(self.done + rebuilt);
+        self.progress.describe(match waits_because {
+            Some(why) => format!("waiting: {}", printable(&why)),
+            None if rebuilt == 0 => "reading".to_owned(),
+            None => format!("{} events rebuilt", grouped(&rebuilt.to_string())),
+        });
     }
 }
 
@@ -208,16 +225,16 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
 
 /// Has a file repaired by whichever node can be reached and can do so. Returns whether one has.
 pub async fn try_repair(server: &ServerArgs, file: &str) -> Result<bool, CliError> {
-    let mut progress = Progress::new("Repairing", None, Unit::Events);
+    let mut bar = Bar::new("Repairing", None);
     let mut is_repaired = false;
     for node in Fleet::of(server).await?.nodes {
-        let done = ask(&node, file, Means::default(), &mut progress).await;
+        let done = ask(&node, file, Means::default(), &mut bar).await;
         is_repaired = done.is_ok_and(|done| matches!(&*done.outcome, "put_back" | "rebuilt"));
         if is_repaired {
             break;
         }
     }
-    progress.finish();
+    bar.progress.finish();
     Ok(is_repaired)
 }
 
@@ -226,7 +243,7 @@ async fn ask(
     node: &Client,
     file: &str,
     means: Means<'_>,
-    progress: &mut Progress,
+    bar: &mut Bar,
 ) -> Result<Repaired, CliError> {
     let mut body = json!(means);
     body["file"] = json!(file);
@@ -245,14 +262,14 @@ async fn ask(
         match running {
             Ok(running) => {
                 is_running = true;
-                progress.describe(running.describe());
+                bar.show(running);
             }
             // These come from the network or a proxy, while the node goes on.
             Err(error @ (CliError::Unreachable { .. } | CliError::Failed(_)))
                 if is_running && broken < BROKEN_REQUESTS_MAX =>
             {
                 broken += 1;
-                progress.describe(format!("waiting: {}", printable(&first_line(&error))));
+                bar.progress.describe(format!("waiting: {}", printable(&first_line(&error))));
                 tokio::time::sleep(PAUSE).await;
             }
             Err(error) => return Err(error),
@@ -300,7 +317,7 @@ impl Fleet {
 
     async fn search_once(&self) -> Result<Found, CliError> {
         let (mut files, mut leaders, mut unchecked) = (Vec::new(), BTreeMap::new(), Vec::new());
-        let mut progress = Progress::new("Searching", Some(self.shards as u64), Unit::Events);
+        let mut progress = Progress::new("Searching", Some(self.shards as u64), Unit::Percent);
         for (leader, node) in self.nodes.iter().enumerate() {
             let mut cursor = None;
             loop {
@@ -355,20 +372,23 @@ impl Fleet {
             Whom::Leader if means.give_up => "Giving up",
             Whom::Leader => "Repairing",
         };
-        let mut progress =
-            Progress::new(what, Some(files.len() as u64), Unit::Events).counting("files");
+        let lost = files.iter().filter(|file| file.outcome == LOST);
+        let mut bar = Bar::new(what, Some(lost.map(File::weight).sum()));
         let mut places: HashMap<String, usize> =
             files.iter().map(|of| of.name.clone()).zip(0..).collect();
         let mut answered = BTreeSet::new();
         for at in 0..files.len() {
-            progress.update(at as u64, at as u64);
             if files[at].outcome != LOST || answered.contains(&at) {
                 continue;
             }
+            bar.progress.move_to(bar.done);
+            bar.progress.describe(format!("file {} of {}", at + 1, files.len()));
             let done = match whom {
-                Whom::Followers => self.ask_others(&files[at], means, &mut progress).await,
-                Whom::Leader => Some(self.ask_leader(&files[at], means, &mut progress).await),
+                Whom::Followers => self.ask_others(&files[at], means, &mut bar).await,
+                Whom::Leader => Some(self.ask_leader(&files[at], means, &mut bar).await),
             };
+            bar.done += files[at].weight();
+            answered.insert(at);
             let Some(done) = done else { continue };
             for name in done.files {
                 let place = *places.entry(name.clone()).or_insert_with(|| {
@@ -377,20 +397,20 @@ impl Fleet {
                     files.len() - 1
                 });
                 (files[place].outcome, files[place].why) = (done.outcome.clone(), done.why.clone());
-                answered.insert(place);
+                bar.done += if answered.insert(place) { files[place].weight() } else { 0 };
             }
         }
-        progress.finish();
+        bar.progress.finish();
     }
 
-    async fn ask_leader(&self, file: &File, means: Means<'_>, progress: &mut Progress) -> Repaired {
-        let error = match ask(&self.nodes[file.leader], &file.name, means, progress).await {
+    async fn ask_leader(&self, file: &File, means: Means<'_>, bar: &mut Bar) -> Repaired {
+        let error = match ask(&self.nodes[file.leader], &file.name, means, bar).await {
             Ok(done) => return done,
             Err(error) => error,
         };
         let why = if is_not_found(&error) {
             // The shard may have got another leader since the search.
-            if let Some(done) = self.ask_others(file, means, progress).await {
+            if let Some(done) = self.ask_others(file, means, bar).await {
                 return done;
             }
             GONE.to_owned()
@@ -402,18 +422,13 @@ impl Fleet {
 
     /// Asks the nodes other than the leader, which may have the file in their caches. One that
     /// fails holds up nobody: the leader gives up nothing that a replica still has.
-    async fn ask_others(
-        &self,
-        file: &File,
-        means: Means<'_>,
-        progress: &mut Progress,
-    ) -> Option<Repaired> {
+    async fn ask_others(&self, file: &File, means: Means<'_>, bar: &mut Bar) -> Option<Repaired> {
         for at in (0..self.nodes.len()).filter(|at| *at != file.leader) {
-            match ask(&self.nodes[at], &file.name, means, progress).await {
+            match ask(&self.nodes[at], &file.name, means, bar).await {
                 Ok(done) => return Some(done),
                 Err(error) if is_not_found(&error) => {}
                 Err(error) => {
-                    progress.say(&printable(&format!("{}: {}", file.name, first_line(&error))));
+                    bar.progress.say(&printable(&format!("{}: {}", file.name, first_line(&error))));
                 }
             }
         }

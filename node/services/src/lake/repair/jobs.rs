@@ -175,7 +175,7 @@ mod tests {
         let mut started = None;
         let start = |progress: Arc<Mutex<RepairProgress>>| {
             let (end, ended) = oneshot::channel();
-            (started, progress.lock().total) = (Some(end), 7);
+            (started, progress.lock().rebuilt) = (Some(end), 7);
             ended.map(|_| Ok(RepairOutcome::Rebuilt.of("a", "")))
         };
         let answer = timeout(SECOND, jobs.follow(request, wait, start)).await.ok();
@@ -186,7 +186,7 @@ mod tests {
     async fn a_repair_outlasts_its_requests_and_its_result_is_told_once() {
         let (jobs, request) = (RepairJobs::default(), RepairRequest::default());
         let (answer, end) = ask(&jobs, &request, Duration::ZERO).await;
-        assert!(matches!(answer, Some(Ok(Followed::Running(RepairProgress { total: 7, .. })))));
+        assert!(matches!(answer, Some(Ok(Followed::Running(RepairProgress { rebuilt: 7, .. })))));
         for wait in [Duration::MAX, Duration::ZERO, Duration::MAX] {
             sleep(LEASE - SECOND).await;
             assert!(ask(&jobs, &request, wait).await.1.is_none(), "it began again");

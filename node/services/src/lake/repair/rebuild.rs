@@ -141,7 +141,6 @@ impl Rebuild<'_> {
     async fn find_windows(&mut self) -> Result<(), Obstacle> {
         let Repair { router, shard, .. } = *self.repair;
         let mut patience = Patience::new(Instant::now());
-        self.report(None);
         loop {
             match self.step().await {
                 Ok(false) => return Ok(()),
@@ -190,12 +189,7 @@ impl Rebuild<'_> {
     }
 
     fn report(&self, waits_because: Option<String>) {
-        let (rebuilt, total) = (self.found, self.lost_events());
-        *self.repair.order.progress.lock() = RepairProgress { rebuilt, total, waits_because };
-    }
-
-    fn lost_events(&self) -> u64 {
-        self.rebuilding.files().map(|file| file.events).sum()
+        *self.repair.order.progress.lock() = RepairProgress { rebuilt: self.found, waits_because };
     }
 
     /// Prepares another attempt at a step that could not open a file. The step's other files of the
@@ -280,7 +274,7 @@ impl Rebuild<'_> {
         let mut files = self.write().await?;
         let rebuilt = self.staged.iter().chain(files.iter().map(|written| &written.file));
         let found: u64 = rebuilt.map(|file| file.events).sum();
-        let had = self.lost_events();
+        let had: u64 = self.rebuilding.files().map(|file| file.events).sum();
         let why = match self.first.grain {
             Grain::Minute => "minutes cannot be rebuilt".to_owned(),
             _ => format!("finer windows have {found} of {had} events"),

@@ -47,6 +47,9 @@ pub struct MissingFile {
     pub file: String,
     /// The shard that has the file.
     pub shard: u16,
+    /// Number of its events. Null if it is not known.
+    #[schema(required)]
+    pub events: Option<u64>,
     /// Width of its windows. Null for raw events.
     #[schema(required)]
     pub grain: Option<Grain>,
@@ -103,8 +106,14 @@ impl Search<'_> {
         self.check(shard, doubtful, failures).await?;
         if self.found.cursor.is_none() {
             let own = damaged_own_file(router, shard).await.map_err(|why| failures.note(why));
-            let missing =
-                |file| MissingFile { file, shard: shard.0, grain: None, from: None, to: None };
+            let missing = |file| MissingFile {
+                file,
+                shard: shard.0,
+                events: None,
+                grain: None,
+                from: None,
+                to: None,
+            };
             self.found.data.extend(own.ok().flatten().map(missing));
         }
         match failures.first() {
@@ -151,6 +160,7 @@ impl Search<'_> {
             self.found.data.extend(is_lost.then(|| MissingFile {
                 file: file.name.clone(),
                 shard: shard.0,
+                events: Some(file.events),
                 grain: (!file.is_raw()).then_some(file.grain),
                 from: Some(rfc3339(file.from_ms)),
                 to: Some(rfc3339(file.to_ms)),

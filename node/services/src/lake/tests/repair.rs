@@ -375,18 +375,18 @@ async fn a_rebuild_waits_for_a_file_that_fails_and_names_all_its_files_if_that_l
     assert!(done.outcome == RepairOutcome::Failed && done.files.len() > 1, "{done:?}");
 
     let progress = &Mutex::<RepairProgress>::default();
+    let events: u64 = before.iter().map(|(_, events)| events).sum();
     let order = RepairOrder { by: &Author::default(), give_up: GiveUp::Nothing, backups, progress };
     let (done, ()) =
         tokio::join!(Box::pin(node.history.repair(&node.router, first, order)), async {
             until("it waits", async || progress.lock().waits_because.is_some()).await;
-            let RepairProgress { rebuilt, total, .. } = progress.lock().clone();
-            assert!(0 < rebuilt && rebuilt < total, "{rebuilt} of {total}");
+            let rebuilt = progress.lock().rebuilt;
+            assert!(0 < rebuilt && rebuilt < events, "{rebuilt} of {events}");
             std::fs::rename(intact, path).expect("renames");
         });
     assert_eq!(done.expect("answers").map(|done| done.outcome), Some(RepairOutcome::Rebuilt));
-    let events: u64 = before.iter().map(|(_, events)| events).sum();
-    let RepairProgress { rebuilt, total, waits_because } = progress.lock().clone();
-    assert_eq!((rebuilt, total, waits_because), (events, events, None));
+    let RepairProgress { rebuilt, waits_because } = progress.lock().clone();
+    assert_eq!((rebuilt, waits_because), (events, None));
     assert_eq!(node.hours().await, before);
     node.router.shutdown().await;
 }

@@ -71,7 +71,7 @@ async fn a_repair_is_followed_past_a_failing_proxy_at_the_new_leader_and_shows_a
     let leader = node(move |_, body| match body {
         "" => (StatusCode::OK, json!({"shards": [], "data": []})),
         _ => match requests.fetch_add(1, Ordering::Relaxed) {
-            0 | 2 => (StatusCode::ACCEPTED, json!({"rebuilt": 1, "total": 2})),
+            0 | 2 => (StatusCode::ACCEPTED, json!({"rebuilt": 1})),
             1 => (StatusCode::BAD_GATEWAY, json!("a proxy")),
             _ => (StatusCode::OK, json!({"outcome": LOST, "files": ["a", "unseen"], "why": ""})),
         },
