@@ -29,6 +29,13 @@ pub struct FileRef {
     pub crc32: u32,
 }
 
+impl FileRef {
+    /// Whether this is the content of the file.
+    pub fn matches(&self, content: &[u8]) -> bool {
+        content.len() as u64 == self.bytes && crc32fast::hash(content) == self.crc32
+    }
+}
+
 /// Where parts of a shard's state store their immutable files.
 pub trait ImmutableFiles {
     /// Writes and syncs a new file. `kind` (`blocks`, `keys`, `dedup`, `open`, `changes`) becomes

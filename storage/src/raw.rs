@@ -36,7 +36,7 @@ use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
-pub use file::{RawDamage, RawFiles};
+pub use file::{BrokenFile, RawDamage, RawFiles};
 pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener, SearchProgress};
 pub use held::HeldRaw;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::on_demand::{DELETED_FILES_MAX, Handles};
-use super::{FileRef, ImmutableFiles, OnDemandFile};
+use super::{FileRef, ImmutableFiles, OnDemandFile, TEMPORARY};
 use crate::disk::{Disk, DiskFile, PARTS_MAPPED_BYTES_ABOVE, ReadAt, unless_missing};
 use crate::{StorageError, fail_point};
 
@@ -212,6 +212,36 @@ impl ShardFiles {
     /// Starts writing the files of a snapshot.
     pub fn writer(&self) -> ShardWriter {
         ShardWriter { files: self.clone(), written: Vec::new() }
+    }
+
+    /// Whether the durable manifest names a file that is missing, damaged or unreadable.
+    pub fn lacks(&self, file: &FileRef) -> bool {
+        // In this order, because a snapshot may delete it meanwhile.
+        self.read(file).is_err() && self.shared.committed.lock().live.contains(&file.name)
+    }
+
+    /// Replaces a file by an intact copy. Readers of the old one keep what they have mapped.
+    /// Returns `false` if no snapshot needs it any more.
+    ///
+    /// # Errors
+    /// I/O errors. [`StorageError::Invalid`] if that is not its content.
+    pub fn put_back(&self, file: &FileRef, content: &[u8]) -> Result<bool, StorageError> {
+        let name = &file.name;
+        if !file.matches(content) {
+            return Err(StorageError::Invalid(format!("that is no intact copy of {name}")));
+        }
+        let temporary = self.new_name(&format!("{TEMPORARY}copy"))?;
+        self.write_synced(&temporary, content)?;
+        let (committed, path) = (self.shared.committed.lock(), self.dir.join(name));
+        let rename = || self.disk.rename(&self.dir.join(&temporary), &path);
+        let renamed = committed.live.contains(name).then(rename).transpose();
+        drop(committed);
+        if let Ok(Some(())) = renamed {
+            return self.sync_dir().map(|()| true);
+        }
+        // Best effort: leftover files are deleted at the next startup.
+        let _ = self.remove(&temporary);
+        renamed.map(|_| false).map_err(|e| StorageError::io("replace", path, e))
     }
 
     pub(super) fn remove(&self, name: &str) -> Result<(), StorageError> {

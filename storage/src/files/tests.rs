@@ -30,6 +30,21 @@ fn commit(
 }
 
 #[test]
+fn a_file_is_put_back_durably_and_only_if_it_is_intact_and_still_needed() {
+    let (disk, files) = simulated();
+    let (replaced, _) = commit(&files, 1, &[]).expect("commits");
+    let (lost, _) = commit(&files, 2, &[]).expect("commits");
+    disk.remove(&Path::new(DIR).join(&lost.name)).expect("deletes");
+    assert!(files.lacks(&lost) && !files.lacks(&replaced));
+    assert!(!files.put_back(&replaced, b"1").expect("writes"));
+    assert!(files.put_back(&lost, b"3").is_err());
+    assert_eq!(names(&disk), ["snapshot"]);
+    assert!(files.put_back(&lost, b"2").expect("writes"));
+    disk.crash(PowerCut { unsynced: Unsynced::Drop, seed: 1 });
+    assert_eq!(files.read(&lost).expect("is back"), "2");
+}
+
+#[test]
 fn a_commit_removes_files_of_older_manifests() {
     let (disk, files) = simulated();
     let (first, _) = commit(&files, 1, &[]).expect("commits");

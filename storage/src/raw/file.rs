@@ -1,23 +1,26 @@
 //! Reads a file of raw events that a snapshot wrote, and remembers if it turned out to be damaged.
+//! Such a file can be put back while the shard runs.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
 use super::part::RawPart;
 use super::{OVERDUE_MS, RawStore};
-use crate::files::OnDemandFile;
+use crate::StorageError;
+use crate::files::{FileRef, ImmutableFiles, OnDemandFile, ShardFiles};
 use crate::windows::ScanStopped;
 
 pub struct RawFile {
     pub entry: RawFileRef,
     /// The mapped file, or `None` if it cannot be read. Queries for its events then fail, but
     /// counting continues.
-    content: Option<Bytes>,
+    content: RwLock<Option<Bytes>>,
     /// A way to look at the disk again, if the file could not be mapped.
     on_disk: Option<Arc<OnDemandFile>>,
     /// Whether a read has failed. This is not part of the replicated state.
@@ -26,11 +29,17 @@ pub struct RawFile {
 
 impl RawFile {
     pub fn new(entry: RawFileRef, content: Option<Bytes>) -> Arc<Self> {
-        Arc::new(Self { entry, has_failed: content.is_none().into(), content, on_disk: None })
+        let has_failed = content.is_none().into();
+        Arc::new(Self { entry, has_failed, content: content.into(), on_disk: None })
     }
 
     pub fn unmapped(entry: RawFileRef, on_disk: Arc<OnDemandFile>) -> Arc<Self> {
-        Arc::new(Self { entry, content: None, on_disk: Some(on_disk), has_failed: true.into() })
+        Arc::new(Self {
+            entry,
+            content: None.into(),
+            on_disk: Some(on_disk),
+            has_failed: true.into(),
+        })
     }
 
     fn or_fail<T>(&self, read: Option<T>) -> Result<T, ScanStopped> {
@@ -42,12 +51,12 @@ impl RawFile {
 
     /// The directory of the file.
     pub fn stretches(&self) -> Result<Vec<Stretch>, ScanStopped> {
-        self.or_fail(self.content.as_deref().and_then(directory))
+        self.or_fail(self.content.read().as_deref().and_then(directory))
     }
 
     /// The bytes of a stretch, verified by their checksum.
     pub fn bytes_of(&self, stretch: &Stretch) -> Result<Bytes, ScanStopped> {
-        self.or_fail(self.content.as_ref().and_then(|content| stretch.of(content)))
+        self.or_fail(self.content.read().as_ref().and_then(|content| stretch.of(content)))
     }
 
     /// The parts of a stretch, in order of arrival.
@@ -95,6 +104,41 @@ pub struct RawFiles {
     next: u64,
 }
 
+/// A file that a replica cannot read, or could not after a restart.
+pub struct BrokenFile {
+    raw: Arc<RawFile>,
+    dir: ShardFiles,
+}
+
+impl BrokenFile {
+    pub fn file(&self) -> &FileRef {
+        &self.raw.entry.file
+    }
+
+    /// Its content, if only the file on the disk or only what was opened of it is broken.
+    pub fn copy_here(&self) -> Option<Bytes> {
+        let opened = self.raw.content.read().clone();
+        let content = opened.filter(|content| self.file().matches(content));
+        // A mapping could change between its check and its use.
+        Some(Bytes::copy_from_slice(&content.or_else(|| self.dir.read(self.file()).ok())?))
+    }
+
+    /// Writes the file again, and has the replica read from it.
+    ///
+    /// # Errors
+    /// See [`ShardFiles::put_back`], also for the result.
+    pub fn put_back(&self, content: &[u8]) -> Result<bool, StorageError> {
+        let file = self.file();
+        if !self.dir.put_back(file, content)? {
+            return Ok(false);
+        }
+        let mapped = self.dir.map(file, &[(0, file.bytes)])?.pop();
+        *self.raw.content.write() = mapped;
+        self.raw.has_failed.store(false, Ordering::Relaxed);
+        Ok(true)
+    }
+}
+
 /// Which raw events a replica cannot read. Replicas divide their events into different files, so
 /// they compare event numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,16 +163,27 @@ impl RawFiles {
     /// # Errors
     /// One is intact, or an I/O error hides whether it is. The message is for operators.
     pub fn check_none_is_back(&self) -> Result<(), String> {
-        for unmapped in self.files.iter().filter_map(|file| file.on_disk.as_ref()) {
-            let (file, content) = (unmapped.file(), unmapped.read_unless_lost()?);
-            if content.is_some_and(|content| crc32fast::hash(&content) == file.crc32) {
+        let unmapped = self.files.iter().filter(|file| file.content.read().is_none());
+        for on_disk in unmapped.filter_map(|file| file.on_disk.as_ref()) {
+            let (file, content) = (on_disk.file(), on_disk.read_unless_lost()?);
+            if content.is_some_and(|content| file.matches(&content)) {
                 return Err(format!(
-                    "{} could not be read earlier and seems intact now: restart its node",
+                    "{} could not be read earlier and seems intact now: restart its node, or run \
+                     `tallymesh lake repair` if that leads the shard",
                     file.name
                 ));
             }
         }
         Ok(())
+    }
+
+    /// Finds the broken files in the replica's directory, the oldest first. It reads them twice: a
+    /// file that was deleted stays readable for as long as it is open.
+    pub fn broken(self, dir: ShardFiles) -> impl Iterator<Item = BrokenFile> + Send {
+        self.files.into_iter().filter_map(move |raw| {
+            let is_broken = raw.is_damaged() || dir.lacks(&raw.entry.file);
+            is_broken.then(|| BrokenFile { raw, dir: dir.clone() })
+        })
     }
 
     /// Reads all files.

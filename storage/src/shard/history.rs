@@ -16,6 +16,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain};
 use super::ShardState;
 use super::keys::names::DimensionNames;
 use super::keys::{KeyId, KeyList};
+use crate::files::FileRef;
 use crate::raw::{LeavingRaw, PinnedRaw, RawFiles, RawSince};
 use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
 
@@ -278,6 +279,11 @@ impl ShardState {
         } else {
             self.leaving_raw(0).map(|first| Err(Box::new(first.of_oldest_file())))
         }
+    }
+
+    /// The file of raw events with this name that a snapshot has written.
+    pub fn raw_file(&self, name: &str) -> Option<FileRef> {
+        self.raw.file_named(name).map(|(_, entry)| entry.file.clone())
     }
 
     /// Pins the files of raw events that snapshots have written.

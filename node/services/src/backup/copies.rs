@@ -8,10 +8,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tallymesh_lake::is_whole;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::HistoryFile;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -21,7 +19,7 @@ use super::record::Made;
 use super::seal::Seal;
 use super::vault::{Vault, list};
 use crate::config::backup::as_path;
-use crate::lake::unreadable_files::BackupCopies;
+use crate::lake::unreadable_files::{BackupCopies, Wanted};
 
 /// How long an unused index is kept. A repair asks for thousands of files, one request each.
 const INDEX_IDLE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -31,8 +29,8 @@ const FAILED_INDEX_TIME_MAX: Duration = Duration::from_secs(10);
 const BACKUPS_MAX: usize = 100;
 /// Number of unreadable backups, or copies of a file, after which the others are not tried.
 const FAILURES_MAX: usize = 3;
-/// How the names of history files begin among the files of a snapshot.
-const HISTORY_PREFIX: &str = "rollups-";
+/// How the names of history files and of files of raw events begin, among those of a snapshot.
+const PREFIXES: [&str; 2] = ["rollups-", "events-"];
 
 /// How a backup knows a history file.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +80,7 @@ impl Index {
     fn add(&mut self, manifest: Manifest) {
         for (shard, saved) in (0..).map(ShardId).zip(manifest.shards) {
             for SavedFile { file, pieces, stored } in saved.files {
-                if file.name.starts_with(HISTORY_PREFIX) {
+                if PREFIXES.iter().any(|prefix| file.name.starts_with(prefix)) {
                     let beside = Known::Beside { shard, bytes: file.bytes };
                     let known = stored.map_or(beside, Known::Stored);
                     self.files.entry(known).or_default().insert(pieces);
@@ -91,8 +89,9 @@ impl Index {
         }
     }
 
-    fn candidates(&self, shard: ShardId, file: &HistoryFile) -> Vec<&Vec<Piece>> {
-        let known = [Known::Stored(file.name.clone()), Known::Beside { shard, bytes: file.bytes }];
+    fn candidates(&self, shard: ShardId, file: &Wanted) -> Vec<&Vec<Piece>> {
+        let known =
+            [Known::Stored(file.name().to_owned()), Known::Beside { shard, bytes: file.bytes() }];
         known.iter().filter_map(|known| self.files.get(known)).flatten().collect()
     }
 }
@@ -163,7 +162,7 @@ impl Copies<'_> {
         }
     }
 
-    async fn find(&self, shard: ShardId, file: &HistoryFile) -> Result<Option<Bytes>, String> {
+    async fn find(&self, shard: ShardId, file: &Wanted) -> Result<Option<Bytes>, String> {
         let Backups { router, config, opener, last_index, .. } = self.backups;
         let url = self.url()?;
         if url.is_empty() {
@@ -210,7 +209,7 @@ impl Copies<'_> {
 async fn first_whole(
     vault: &Vault<'_>,
     candidates: Vec<&Vec<Piece>>,
-    file: &HistoryFile,
+    file: &Wanted,
 ) -> Result<Option<Bytes>, String> {
     let mut failures = Vec::new();
     for pieces in candidates {
@@ -230,7 +229,7 @@ async fn first_whole(
 async fn read_whole(
     vault: &Vault<'_>,
     pieces: &[Piece],
-    file: &HistoryFile,
+    file: &Wanted,
 ) -> Result<Option<Bytes>, String> {
     let mut all = BytesMut::new();
     for piece in pieces {
@@ -238,26 +237,26 @@ async fn read_whole(
         all.extend_from_slice(&bytes);
     }
     let (all, file) = (all.freeze(), file.clone());
-    let checked = spawn_blocking(move || is_whole(&file, &all).then_some(all)).await;
+    let checked = spawn_blocking(move || file.matches(&all).then_some(all)).await;
     checked.map_err(|panic| panic.to_string())
 }
 
 impl BackupCopies for Copies<'_> {
-    fn copy_of<'a>(
-        &'a self,
+    fn copy_of(
+        &self,
         shard: ShardId,
-        file: &'a HistoryFile,
-    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
-        Box::pin(self.find(shard, file))
+        file: Wanted,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
+        Box::pin(async move { self.find(shard, &file).await })
     }
 }
 
 impl BackupCopies for Backups {
-    fn copy_of<'a>(
-        &'a self,
+    fn copy_of(
+        &self,
         shard: ShardId,
-        file: &'a HistoryFile,
-    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
-        Box::pin(async move { Copies { backups: self, named: None }.find(shard, file).await })
+        file: Wanted,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
+        Box::pin(async move { Copies { backups: self, named: None }.find(shard, &file).await })
     }
 }

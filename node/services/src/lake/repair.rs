@@ -33,6 +33,7 @@ use super::unreadable_files::{
 };
 use super::{History, MOVE_BYTES_MAX, SHARD_TIMEOUT, apply, led};
 pub use jobs::{Followed, RepairJobs, RepairRequest};
+use put_back::OwnFiles;
 pub use search::LostFiles;
 pub(super) use suspects::Suspects;
 
@@ -78,6 +79,16 @@ pub struct Repaired {
 impl RepairOutcome {
     fn of(self, file: &str, why: &str) -> Repaired {
         Repaired { outcome: self, files: vec![file.to_owned()], why: why.to_owned() }
+    }
+}
+
+impl Repaired {
+    /// Adds why the backups could not be searched, if the files are still lost.
+    fn doubting(mut self, of_backups: Option<String>) -> Self {
+        if let (RepairOutcome::Lost, Some(why)) = (self.outcome, of_backups) {
+            self.why = format!("{}; a backup may have it, but {why}", self.why);
+        }
+        self
     }
 }
 
@@ -144,7 +155,7 @@ fn find(router: &ShardRouter, path: &str) -> Option<(ShardId, Found)> {
                 Path::new(path).ends_with(&kept.file.name)
                     || (own.is_some() && kept.saved_as() == own)
             });
-            let own = own.filter(|name| state.losing_raw(name).is_some());
+            let own = own.filter(|name| state.raw_file(name).is_some());
             kept.cloned().map(Found::History).or(own.map(|name| Found::Own(name.to_owned())))
         };
         Some((shard, router.local().glance(shard, find)??))
@@ -242,21 +253,22 @@ impl Repair<'_> {
         {
             return Err(problem);
         }
-        let mut repaired = match (kept.file.is_raw(), self.order.give_up) {
+        let repaired = match (kept.file.is_raw(), self.order.give_up) {
             (true, GiveUp::Nothing) => RepairOutcome::Lost.of(name, RAW),
             (true, _) => self.give_up_events(name).await?,
             (false, GiveUp::RawEvents) => RepairOutcome::Lost.of(name, &has_windows(name)),
             (false, _) => Box::pin(self.replace_lost(kept)).await,
         };
-        if let (RepairOutcome::Lost, Err(why)) = (repaired.outcome, from_backup) {
-            repaired.why = format!("{}; a backup may have it, but {why}", repaired.why);
-        }
-        Ok(repaired)
+        Ok(repaired.doubting(from_backup.err()))
     }
 
     /// Like [`Self::history_file`], for a file of raw events in the shard's own directory.
     async fn own_file(&self, name: &str) -> Result<Repaired, Problem> {
         const IN_FLEET: &str = "this replica is rebuilt by itself if another one is intact";
+        let OwnFiles { put_back, doubt } = self.put_back_own_files().await?;
+        if put_back.iter().any(|file| file == name) {
+            return Ok(Repaired { files: put_back, ..RepairOutcome::PutBack.of(name, "") });
+        }
         if let Some(refusal) = check_own(self.router, self.shard, name).await? {
             return Ok(refusal);
         }
@@ -264,7 +276,7 @@ impl Repair<'_> {
             return self.give_up_events(name).await;
         }
         let is_alone = other_replicas(self.router, self.shard).is_empty();
-        Ok(RepairOutcome::Lost.of(name, if is_alone { RAW } else { IN_FLEET }))
+        Ok(RepairOutcome::Lost.of(name, if is_alone { RAW } else { IN_FLEET }).doubting(doubt))
     }
 
     async fn give_up_events(&self, name: &str) -> Result<Repaired, Problem> {

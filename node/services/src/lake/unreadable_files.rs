@@ -14,23 +14,53 @@ use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_LOST;
 use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_storage::files::FileRef;
 use tallymesh_storage::raw::LeavingRaw;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
 use super::{History, apply, look};
 
-/// The history files in the backups of a cluster.
+/// A file to look for in backups.
+#[derive(Clone, Debug)]
+pub enum Wanted {
+    History(HistoryFile),
+    /// A file of raw events in the directory of a replica.
+    Own(FileRef),
+}
+
+impl Wanted {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::History(file) => &file.name,
+            Self::Own(file) => &file.name,
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::History(file) => file.bytes,
+            Self::Own(file) => file.bytes,
+        }
+    }
+
+    /// Whether this is its content.
+    pub fn matches(&self, content: &[u8]) -> bool {
+        match self {
+            Self::History(file) => is_whole(file, content),
+            Self::Own(file) => file.matches(content),
+        }
+    }
+}
+
+/// The files of history and of raw events in the backups of a cluster.
 pub trait BackupCopies: Send + Sync {
-    /// Returns a copy whose digest is right, or `None` if there is none.
+    /// Returns a copy whose checksum is right, or `None` if there is none.
     ///
     /// # Errors
     /// There may be one, but the backups cannot be read now.
-    fn copy_of<'a>(
-        &'a self,
-        shard: ShardId,
-        file: &'a HistoryFile,
-    ) -> BoxFuture<'a, Result<Option<Bytes>, String>>;
+    fn copy_of(&self, shard: ShardId, file: Wanted)
+    -> BoxFuture<'_, Result<Option<Bytes>, String>>;
 }
 
 /// Returns the name shown to operators for a raw-event file in a shard's own directory. Other
@@ -87,9 +117,9 @@ pub(super) fn other_replicas(router: &ShardRouter, shard: ShardId) -> BTreeSet<u
 pub(super) async fn check_no_backup(
     backups: &dyn BackupCopies,
     shard: ShardId,
-    file: &HistoryFile,
+    file: Wanted,
 ) -> Result<(), String> {
-    let name = &file.name;
+    let name = file.name().to_owned();
     match backups.copy_of(shard, file).await {
         Ok(None) => Ok(()),
         Ok(Some(_)) => Err(format!("a backup has {name}: run `tallymesh lake repair`")),
@@ -236,12 +266,16 @@ impl History {
         let name = name.strip_prefix(own.as_str()).unwrap_or(name);
         let Some(mut entry) = self.losing(router, shard, name).await? else { return Ok(false) };
         let Move::LoseRaw { ref mut below, arrived_ms, .. } = entry.what else { return Ok(false) };
-        let mut was_stored = false;
+        let (is_own, mut was_stored) = (below.is_some(), false);
         if let Some(below) = below {
             // After a change of the leader, this may be an intact file of the same name.
             if damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
                 return Ok(false);
             }
+            let of_name = name.to_owned();
+            let file = look(router, shard, move |state| state.raw_file(&of_name)).await;
+            let Some(file) = file.ok_or_else(|| silent(shard))? else { return Ok(false) };
+            check_no_backup(backups, shard, Wanted::Own(file)).await?;
             *below = damaged_everywhere_below(router, shard, *below).await?;
         } else {
             let Some(kept) = kept_file(router, shard, name).await? else { return Ok(false) };
@@ -250,7 +284,7 @@ impl History {
             // is away.
             let is_archived = unread.restore.is_some();
             if !is_archived {
-                check_no_backup(backups, shard, &kept.file).await?;
+                check_no_backup(backups, shard, Wanted::History(kept.file.clone())).await?;
             }
             check_no_copy(self, router, shard, &kept.file).await?;
             // This comes last, because somebody may put the file back while backups are read.
@@ -266,6 +300,9 @@ impl History {
         if let Some(now) = kept_file(router, shard, name).await?
             && (now.is_stored() != was_stored || is_whole_here(&now)?)
         {
+            return Ok(false);
+        }
+        if is_own && damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
             return Ok(false);
         }
         let Some(Ok(now)) = losing_now(router, shard, name).await? else { return Ok(false) };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tallymesh_node::config::units::ByteSize;
+use tallymesh_protocol::hash::ShardId;
 
 use super::audit::damage_log;
 use crate::http::harness::{TestNode, in_time, lines};
@@ -89,8 +90,10 @@ async fn damaged_raw_events_and_a_damaged_snapshot_are_only_given_up_on_request(
     assert!(refused.contains("if it stays unreadable"), "{refused}");
     std::fs::remove_file(&file).expect("removes");
     std::fs::write(&file, intact).expect("writes");
-    let refused = give_up(&node).await.body.to_string();
-    assert!(refused.contains("restart its node"), "{refused}");
+    let (app, name) = (node.node().app(), file.file_name().expect("a name").to_string_lossy());
+    let for_a_deletion =
+        app.tables.history().give_up(&app.router, ShardId(0), &name, &*app.backups);
+    assert!(Box::pin(for_a_deletion).await.is_err_and(|why| why.contains("seems intact")));
     std::fs::write(&file, "damaged").expect("writes");
     assert_eq!(give_up(&node).await.body, json!({"go_on": 0}));
     let by_user = node.get("/v1/query?metric=*&range=1h&group_by=user_id").await.body;

@@ -173,6 +173,42 @@ async fn files_beside_the_shards_come_back_from_an_older_backup_also_in_a_restor
     }
 }
 
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_latest_raw_events_come_back_from_the_running_node_or_a_backup() {
+    let (backups, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    for from in [0, 300] {
+        send(&node, from, from + 300).await;
+        node.save().await;
+    }
+    let before = numbers_and_events(&node).await;
+    let mut own = files(&node.dir().join("data/shards/0"));
+    own.retain(|path| path.to_string_lossy().contains("/events-"));
+    own.sort();
+    assert!(own.len() >= 2, "{own:?}");
+    let repairs = async |node: &mut TestNode| {
+        let (code, said) = repair(node, &[]).await;
+        assert_eq!(code, 0, "{said}");
+        assert_eq!(numbers_and_events(node).await, before);
+        node.restart_with(|_| {}).await;
+        assert_eq!(numbers_and_events(node).await, before);
+    };
+    own.iter().for_each(|path| std::fs::remove_file(path).expect("deletes"));
+    repairs(&mut node).await;
+
+    back_up(&node, json!({"url": backups.path()})).await;
+    node.stop().await;
+    flip(&node.dir().join("data/shards/0"), "/events-");
+    std::fs::remove_file(&own[1]).expect("deletes");
+    node.restart_with(|_| {}).await;
+    let (app, oldest) = (node.node().app(), own[0].file_name().expect("a name").to_string_lossy());
+    let for_a_deletion =
+        app.tables.history().give_up(&app.router, ShardId(0), &oldest, &*app.backups);
+    assert!(Box::pin(for_a_deletion).await.is_err_and(|why| why.contains("a backup has")));
+    repairs(&mut node).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn minutes_and_events_are_given_up_on_request_and_answers_say_so() {
     let Some(mut node) = sql::node(roomy).await else { return };

@@ -1,10 +1,45 @@
-//! Puts a lost file back from a copy: the one in this node's cache, or one in a backup.
+//! Puts a lost file back from a copy: one that this node still has, or one in a backup.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::Problem;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
+use tallymesh_storage::raw::BrokenFile;
+use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
+use tokio::time::{Instant, timeout};
 
-use super::{Repair, unavailable};
+use super::{Repair, blocking, look, unavailable};
+use crate::lake::SHARD_TIMEOUT;
+use crate::lake::unreadable_files::{Wanted, own_file};
+
+/// Time that a repair may spend on searches in backups that fail.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// What became of the broken files of raw events in the directory of a shard.
+#[derive(Default)]
+pub(super) struct OwnFiles {
+    /// Named as by [`own_file`].
+    pub put_back: Vec<String>,
+    /// Why the backups could not be searched for the others.
+    pub doubt: Option<String>,
+}
+
+/// Finds the oldest broken files of raw events in the directory of a shard that this node leads.
+pub(super) async fn broken_own_files(
+    router: &ShardRouter,
+    shard: ShardId,
+    files_max: usize,
+) -> Result<Vec<BrokenFile>, Problem> {
+    let running = router.local().shard(shard);
+    let running = running.ok_or_else(|| unavailable(format!("shard {shard} has moved away")))?;
+    let dir = running.parts.snapshots.files().clone();
+    let files = look(router, shard, ShardState::saved_raw).await?;
+    blocking(move || files.broken(dir).take(files_max).collect()).await
+}
 
 impl Repair<'_> {
     /// Uploads the cached copy of a file, if there is one and the store has lost it.
@@ -24,7 +59,9 @@ impl Repair<'_> {
     /// file from being rebuilt, which gives it another name.
     pub(super) async fn put_back_from_backup(&self, kept: &KeptFile) -> Result<bool, String> {
         let (history, file) = (self.history, &kept.file);
-        let Some(copy) = self.order.backups.copy_of(self.shard, file).await? else {
+        let Some(copy) =
+            self.order.backups.copy_of(self.shard, Wanted::History(file.clone())).await?
+        else {
             return Ok(false);
         };
         match history.store.as_ref().filter(|_| kept.is_stored()) {
@@ -43,5 +80,43 @@ impl Repair<'_> {
         history.forget_failures(&file.name);
         tracing::warn!(file = file.name, "a lost history file was put back from a backup");
         Ok(true)
+    }
+
+    /// Puts back all broken files in the shard's own directory of which there is a copy. A search
+    /// lists only the oldest, because they can only be given up in order.
+    pub(super) async fn put_back_own_files(&self) -> Result<OwnFiles, Problem> {
+        let Self { history, router, shard, order } = *self;
+        let replica =
+            || router.local().shard(shard).as_ref().map(Arc::downgrade).unwrap_or_default();
+        let (at_first, mut done, mut failing) = (replica(), OwnFiles::default(), Duration::ZERO);
+        for broken in broken_own_files(router, shard, usize::MAX).await? {
+            let (mut copy, broken) = blocking(move || (broken.copy_here(), broken)).await?;
+            let (name, began) = (own_file(shard, &broken.file().name), Instant::now());
+            if copy.is_none() && failing < FAILING_TIME_MAX {
+                match order.backups.copy_of(shard, Wanted::Own(broken.file().clone())).await {
+                    Ok(found) => copy = found,
+                    Err(why) => {
+                        done.doubt.get_or_insert(why);
+                        failing += began.elapsed();
+                    }
+                }
+            }
+            let Some(copy) = copy else { continue };
+            // A deletion that has found the file damaged must not give it up after this.
+            let _moves = history.lock_moves(shard).await;
+            // A damaged replica of a fleet is rebuilt from another one.
+            let directory = timeout(SHARD_TIMEOUT, router.local().lock_directory(shard)).await;
+            let directory = directory.ok().flatten().filter(|_| replica().ptr_eq(&at_first));
+            let directory = directory.ok_or_else(|| {
+                unavailable(format!("this replica of shard {shard} is being replaced: try again"))
+            })?;
+            let (put, _) = blocking(move || (broken.put_back(&copy), directory)).await?;
+            if put.map_err(|error| unavailable(format!("{name} cannot be put back: {error}")))? {
+                history.forget_failed_move(shard);
+                tracing::warn!(file = name, "a damaged or missing file of raw events was put back");
+                done.put_back.push(name);
+            }
+        }
+        Ok(done)
     }
 }

@@ -28,7 +28,7 @@ use super::{
     GiveUp, Repair, RepairOutcome, RepairProgress, Repaired, UPGRADE_FIRST, blocking, look, record,
     unavailable,
 };
-use crate::lake::unreadable_files::{check_no_backup, check_no_copy};
+use crate::lake::unreadable_files::{Wanted, check_no_backup, check_no_copy};
 use crate::lake::{FeedError, Feeder, MOVE_BYTES_MAX, Unopened, led, name_dimensions};
 
 /// Memory for the windows of one step, in bytes. As much again may wait to be written.
@@ -290,7 +290,9 @@ impl Rebuild<'_> {
             let lost = Vec::from_iter(self.rebuilding.files().cloned());
             for file in &lost {
                 check_no_copy(history, router, shard, file).await.map_err(unavailable)?;
-                check_no_backup(order.backups, shard, file).await.map_err(unavailable)?;
+                check_no_backup(order.backups, shard, Wanted::History(file.clone()))
+                    .await
+                    .map_err(unavailable)?;
             }
             // Somebody may have put a file back into the store since the rebuild began.
             for kept in Vec::from_iter(self.rebuilding.lost().cloned()) {

@@ -14,9 +14,10 @@ use tallymesh_storage::windows::KeptFile;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
+use super::put_back::broken_own_files;
 use super::{look, unavailable};
 use crate::lake::store::{Failures, Store};
-use crate::lake::unreadable_files::{damaged_own_file, other_replicas};
+use crate::lake::unreadable_files::{other_replicas, own_file};
 use crate::lake::{History, SHARD_TIMEOUT, StoreListing, led};
 
 /// Number of lost files at which a page ends.
@@ -105,16 +106,16 @@ impl Search<'_> {
         }
         self.check(shard, doubtful, failures).await?;
         if self.found.cursor.is_none() {
-            let own = damaged_own_file(router, shard).await.map_err(|why| failures.note(why));
-            let missing = |file| MissingFile {
-                file,
+            let own = broken_own_files(router, shard, 1).await;
+            let own = own.map_err(|problem| failures.note(problem.detail)).unwrap_or_default();
+            self.found.data.extend(own.iter().map(|broken| MissingFile {
+                file: own_file(shard, &broken.file().name),
                 shard: shard.0,
                 events: None,
                 grain: None,
                 from: None,
                 to: None,
-            };
-            self.found.data.extend(own.ok().flatten().map(missing));
+            }));
         }
         match failures.first() {
             Some(why) if failures.is_store_away() => return Err(unavailable(why)),

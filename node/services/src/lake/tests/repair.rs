@@ -14,7 +14,7 @@ use tallymesh_cluster::meta::audit::Author;
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
+use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::lost::Rebuilding;
@@ -26,7 +26,7 @@ use crate::config::units::{ByteSize, Keep, Period};
 use crate::lake::repair::{
     GiveUp, LostFiles, RepairOrder, RepairOutcome, RepairProgress, Repaired,
 };
-use crate::lake::unreadable_files::BackupCopies;
+use crate::lake::unreadable_files::{BackupCopies, Wanted};
 use crate::lake::{Feeder, led};
 
 const SHARD: ShardId = ShardId(0);
@@ -36,12 +36,8 @@ const SHARD: ShardId = ShardId(0);
 pub struct InBackup(pub BTreeMap<String, Bytes>);
 
 impl BackupCopies for InBackup {
-    fn copy_of<'a>(
-        &'a self,
-        _: ShardId,
-        file: &'a HistoryFile,
-    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
-        Box::pin(async { Ok(self.0.get(&file.name).cloned()) })
+    fn copy_of(&self, _: ShardId, file: Wanted) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
+        Box::pin(async move { Ok(self.0.get(file.name()).cloned()) })
     }
 }
 
@@ -53,11 +49,7 @@ where
     F: Fn() -> T + Send + Sync,
     T: Future<Output = ()> + Send,
 {
-    fn copy_of<'a>(
-        &'a self,
-        _: ShardId,
-        _: &'a HistoryFile,
-    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
+    fn copy_of(&self, _: ShardId, _: Wanted) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
         Box::pin(async {
             self.0().await;
             Ok(None)
