@@ -87,7 +87,8 @@ async fn hours_are_rebuilt_and_minutes_are_only_given_up_if_all_replicas_answer(
     let lost = fleet.http.get_ok(&fleet.nodes[leader], "/v1/lake/lost", &[]).await?;
     let order = json!({"file": lost["data"][0]["file"], "give_up": true});
     let refused = fleet.http.post(&fleet.nodes[leader], "/v1/lake/repair", &order, PATIENCE).await;
-    let is_refused = matches!(&refused, HttpOutcome::Problem(503, why) if why.contains("may have"));
+    let is_refused = matches!(&refused, HttpOutcome::Answered(done)
+        if done["outcome"] == "failed" && done["why"].to_string().contains("may have"));
     ensure!(is_refused, "{refused:?}");
     follower.start().await?;
     fleet.all_ready(PATIENCE).await?;

@@ -54,7 +54,7 @@ pub enum GiveUp {
 /// What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
 /// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`:
 /// nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
-/// rebuild has stopped for a reason that may pass, and can be repeated.
+/// rebuild has stopped, or its files may not be given up yet; the request can be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RepairOutcome {
