@@ -5694,7 +5694,7 @@ export interface components {
          * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
          *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`:
          *     nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
-         *     rebuild has stopped for a reason that may pass, and can be repeated.
+         *     rebuild has stopped, or its files may not be given up yet; the request can be repeated.
          * @enum {string}
          */
         RepairOutcome: "intact" | "put_back" | "rebuilt" | "lost" | "given_up" | "failed";

@@ -15,7 +15,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, Table, confirm, grouped, print_json, printable};
 
 const EXAMPLES: &str = "\
-A Parquet file is put back if a node's cache or a backup has it. Otherwise hours are rebuilt from
+A file is put back if a node or a backup still has a copy of it. Otherwise hours are rebuilt from
 minutes, and days from hours. Minutes and raw events then need an older version of the object.
 Run `tallymesh audit` first to find objects that are damaged rather than missing.
 
