@@ -263,9 +263,13 @@ async fn remove(
     Path(metric): Path<String>,
 ) -> Result<Json<List>, HttpProblem> {
     app.router.prepare_change().await?;
-    let removed = order::remove(&app.router, &caller.author(), &caller.tenant, &metric)
-        .await
-        .map_err(|why| bad("metric", why))?;
+    // Deletions are orders, too. Of them, only a failed request to forget people may be given up.
+    let may_go = order::find(app.router.agreed().state(), &caller.tenant, &metric)
+        .is_some_and(|order| order.back.is_none() || order.has_failed_to_forget());
+    let removed = may_go
+        && order::remove(&app.router, &caller.author(), &caller.tenant, &metric)
+            .await
+            .map_err(|why| bad("metric", why))?;
     if !removed {
         return Err(Problem::new(ErrorCode::NotFound, format!("there is no replay of `{metric}`"))
             .field("metric")

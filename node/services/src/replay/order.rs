@@ -198,6 +198,10 @@ impl Order {
         self.back.as_ref().map_or(&[], |back| &back.people)
     }
 
+    pub fn has_failed_to_forget(&self) -> bool {
+        self.failure.is_some() && !self.people().is_empty()
+    }
+
     /// The last arrival of an event that it may delete, UTC milliseconds.
     pub fn reaches_ms(&self) -> i64 {
         let limit_ms = self.back.as_ref().and_then(|back| back.arrived_by_ms);

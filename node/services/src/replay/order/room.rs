@@ -79,7 +79,7 @@ fn has_room(queued: &[Stored], tenant: &Tenant) -> bool {
 pub(super) fn surplus(state: &MetaState) -> Vec<Stored> {
     surplus_of(stored(state, |tenant, order| {
         // Only its order says that people of a failed request are still to be forgotten.
-        let is_unsettled = order.failure.is_some() && !order.people().is_empty();
+        let is_unsettled = order.has_failed_to_forget();
         let mut defined = state.definitions_of(tenant.as_str()).iter();
         !(order.is_running() || is_unsettled || defined.any(|of| of.name == order.definition.name))
     }))

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
+use tallymesh_node_services::replay::order::{self, Order};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS, rfc3339};
 
-use crate::http::harness::{ForwardClock, TestNode};
+use crate::http::harness::{ForwardClock, TestNode, answer};
 
 /// A node with one event `a` and one event `b`, both of three days ago.
 async fn start() -> (TestNode, Arc<ForwardClock>) {
@@ -34,11 +36,29 @@ async fn receipt(node: &TestNode, question: &str, as_of_ms: i64) -> Value {
     got.body["receipt"].clone()
 }
 
+/// The order behind a deletion.
+fn order_of(node: &TestNode, deletion: &Value) -> Order {
+    let (agreed, name) = (node.node().app().router.agreed(), deletion["name"].as_str());
+    order::find(agreed.state(), &Default::default(), name.expect("a name")).expect("is listed")
+}
+
+async fn store(node: &TestNode, order: &Order) {
+    let router = &node.node().app().router;
+    order::begin(router, &Default::default(), &Default::default(), order).await.expect("is stored");
+}
+
+/// Asks to remove an order as if it were a replay, and returns the status.
+async fn remove(node: &TestNode, order: &Order) -> u16 {
+    let path = format!("/v1/replays/{}", order.definition.name.replace(' ', "%20"));
+    answer(node.request(Method::DELETE, &path)).await.status
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_past_answer_is_incomplete_without_deleted_events() {
     let (node, clock) = start().await;
     let before = moment(&node, &clock);
-    node.take_back("/v1/events/delete", json!({"import": "a"})).await;
+    let deleted = node.take_back("/v1/events/delete", json!({"import": "a"})).await;
+    assert_eq!(remove(&node, &order_of(&node, &deleted)).await, 404);
     let after = moment(&node, &clock);
     for (question, as_of_ms, is_complete) in [
         ("metric=a&range=7d", before, false),
@@ -49,10 +69,15 @@ async fn a_past_answer_is_incomplete_without_deleted_events() {
     ] {
         assert_eq!(receipt(&node, question, as_of_ms).await["complete"], is_complete, "{question}");
     }
-    node.take_back("/v1/events/forget", json!({"users": ["b"]})).await;
+    let forgotten = node.take_back("/v1/events/forget", json!({"users": ["b"]})).await;
+    let forgotten = order_of(&node, &forgotten);
+    assert_eq!(remove(&node, &forgotten).await, 404);
     for as_of_ms in [after, moment(&node, &clock)] {
         assert_eq!(receipt(&node, "metric=b&range=7d", as_of_ms).await["complete"], false);
     }
+    let failed = Order { failure: Some("too many".to_owned()), ..forgotten };
+    store(&node, &failed).await;
+    assert_eq!(remove(&node, &failed).await, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

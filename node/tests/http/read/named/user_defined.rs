@@ -9,6 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_node::caller::Caller;
 use tallymesh_node::named::{EncodedRows, Engine, Format, Statement};
+use tallymesh_node_services::replay::order;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 
 use crate::http::harness::{TestNode, answer};
@@ -153,9 +154,9 @@ async fn whoever_was_forgotten_is_in_no_answer_that_was_kept() {
     assert!(engine.0.load(Ordering::Relaxed) > 1, "it is asked anew");
 
     let done = node.take_back("/v1/events/forget", json!({"users": ["ada"]})).await;
-    let request =
-        format!("/v1/replays/{}", done["name"].as_str().expect("a name").replace(' ', "%20"));
-    assert!(answer(node.request(Method::DELETE, &request)).await.is_ok());
+    let (router, name) = (&node.node().app().router, done["name"].as_str().expect("a name"));
+    let removed = order::remove(router, &Default::default(), &Default::default(), name).await;
+    assert_eq!(removed, Ok(true));
     assert_ne!(node.get("/v1/named/daily").await.body["took_ms"], 1, "nor without its request");
 }
 
