@@ -12,6 +12,7 @@ use tallymesh_protocol::query::request::{MetricQuery, MetricSelector};
 use tallymesh_protocol::time::{Grain, rfc3339};
 
 use super::{Run, ranges_of};
+use crate::documents::doubts::{Deleted, Doubts};
 use crate::replay::days::ahead_ms;
 use crate::replay::earlier::{counts_others, may_count_more};
 use crate::replay::order::{self, Order};
@@ -29,11 +30,14 @@ impl Run {
         let router = self.service.router();
         receipt.complete &= router.local().log_time_warning(&*router.clock()).is_none();
         let orders = order::all(agreed.state(), &self.caller.tenant);
+        let doubts = Doubts::of(agreed.state(), &self.caller.tenant);
         for (part, range) in ranges_of(prepared) {
             let MetricSelector::Events(read) = &range.shard_query.metric else { continue };
             let times = range.reads().from_ms..range.reads().to_ms;
+            let metric = part.query.metric.as_str();
             receipt.complete &= !self.was_redefined(&part.query, &times, as_of_ms)
-                && !orders.iter().any(|order| self.has_deleted(order, read, &times, as_of_ms));
+                && !self.is_doubted(&doubts, metric, &times, as_of_ms)
+                && !orders.iter().any(|of| self.has_deleted(of, metric, read, &times, as_of_ms));
         }
     }
 
@@ -41,6 +45,7 @@ impl Run {
     fn has_deleted(
         &self,
         order: &Order,
+        metric: &str,
         read: &AdHocQuery,
         times: &Range<i64>,
         as_of_ms: i64,
@@ -51,9 +56,36 @@ impl Run {
             return times.start < self.latest_date_ms(order.reaches_ms());
         }
         let is_read = |name: &str| read.names.as_ref().is_none_or(|names| names.contains(name));
-        order.ended_ms.is_none_or(|ended_ms| ended_ms > as_of_ms)
-            && back.metrics.iter().any(|of| !of.is_defined && is_read(&of.metric))
-            && order.days.iter().any(|days| days.from_ms < times.end && times.start < days.to_ms)
+        let ended_ms = order.ended_ms.unwrap_or(i64::MAX);
+        let stays = back.stays.iter().any(|name| name == metric);
+        back.metrics.iter().any(|of| !of.is_defined && is_read(&of.metric))
+            && order.days.iter().map(|&days| Deleted { days, ended_ms }).any(|deleted| {
+                was_yet_to_go(deleted, times, as_of_ms)
+                    || (stays && self.went_on_counting(metric, deleted, times, as_of_ms))
+            })
+    }
+
+    /// Like [`Self::has_deleted`], for the orders that are no longer listed.
+    fn is_doubted(&self, doubts: &Doubts, metric: &str, times: &Range<i64>, as_of_ms: i64) -> bool {
+        let stays = doubts.stays.get(metric);
+        doubts.forgotten_ms.is_some_and(|last_ms| times.start < self.latest_date_ms(last_ms))
+            || doubts.deleted.is_some_and(|deleted| was_yet_to_go(deleted, times, as_of_ms))
+            || stays.is_some_and(|&deleted| self.went_on_counting(metric, deleted, times, as_of_ms))
+    }
+
+    /// Whether a metric that a deletion left as it was still counted those events at `as_of_ms`.
+    fn went_on_counting(
+        &self,
+        metric: &str,
+        deleted: Deleted,
+        times: &Range<i64>,
+        as_of_ms: i64,
+    ) -> bool {
+        let stale = touched(deleted, times);
+        // Once it is removed, its name stands for the events of that name.
+        self.service.agreed().definitions_of(&self.caller.tenant).get(metric).is_some()
+            && !stale.is_empty()
+            && !self.was_replayed(metric, &stale, deleted.ended_ms, as_of_ms)
     }
 
     /// Whether another definition may have made the counts that these times had at `as_of_ms`.
@@ -76,17 +108,33 @@ impl Run {
             return false;
         };
         let stale = times.start..times.end.min(self.latest_date_ms(changed_ms));
-        let was_replayed = order::find(agreed.state(), tenant, &query.metric).is_some_and(|made| {
+        changed_ms > as_of_ms
+            || !(stale.is_empty() || self.was_replayed(&query.metric, &stale, changed_ms, as_of_ms))
+    }
+
+    /// Whether a metric has counted these times again between `since_ms` and `as_of_ms`.
+    fn was_replayed(&self, metric: &str, times: &Range<i64>, since_ms: i64, as_of_ms: i64) -> bool {
+        let agreed = self.service.agreed();
+        order::find(agreed.state(), &self.caller.tenant, metric).is_some_and(|made| {
             made.failure.is_none()
-                && made.began_ms >= changed_ms
+                && made.began_ms >= since_ms
                 && made.ended_ms.is_some_and(|ended_ms| ended_ms <= as_of_ms)
-                && made.days.iter().any(|of| of.from_ms <= stale.start && stale.end <= of.to_ms)
-        });
-        changed_ms > as_of_ms || !(stale.is_empty() || was_replayed)
+                && made.days.iter().any(|of| of.from_ms <= times.start && times.end <= of.to_ms)
+        })
     }
 
     /// A time after that of every event that had arrived by `arrived_ms`.
     fn latest_date_ms(&self, arrived_ms: i64) -> i64 {
         arrived_ms.saturating_add(ahead_ms(self.service.router()))
     }
+}
+
+/// Whether some deleted events of these times may still have been there at `as_of_ms`.
+fn was_yet_to_go(deleted: Deleted, times: &Range<i64>, as_of_ms: i64) -> bool {
+    deleted.ended_ms > as_of_ms && !touched(deleted, times).is_empty()
+}
+
+/// The part of some times in which events were deleted. It may be empty.
+fn touched(deleted: Deleted, times: &Range<i64>) -> Range<i64> {
+    times.start.max(deleted.days.from_ms)..times.end.min(deleted.days.to_ms)
 }

@@ -14,6 +14,7 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::room::{self, Stored};
 use super::{ForgottenPerson, Order, Stage};
+use crate::documents::doubts::{self, Deleted, Doubts};
 
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
@@ -198,6 +199,10 @@ pub async fn begin(
         .documents
         .get(tenant.as_str(), REPLAYS, metric)
         .map_or(0, |document| document.newest.version);
+    // A request to forget people only replaces one for the same people, and reaches further.
+    if order.people().is_empty() {
+        remember(router, tenant, &[metric.as_str()]).await;
+    }
     router.change(by, command(tenant, version, metric, Some(order), order.began_ms)?).await?;
     router
         .has_heard(|state| {
@@ -264,6 +269,9 @@ async fn forget_oldest(router: &ShardRouter, replaced: (&Tenant, &str)) -> Resul
     let tenants = BTreeSet::from_iter(surplus.iter().map(|order| order.tenant.clone()));
     for tenant in tenants {
         settle_failed(router, &tenant).await?;
+        let own = surplus.iter().filter(|order| order.tenant == tenant);
+        let names = Vec::from_iter(own.map(|order| order.name.as_str()));
+        remember(router, &tenant, &names).await;
     }
     for Stored { tenant, name, version, .. } in surplus {
         match router.decide(command(&tenant, version, &name, None, router.clock().wall_ms())?).await
@@ -274,6 +282,34 @@ async fn forget_oldest(router: &ShardRouter, replaced: (&Tenant, &str)) -> Resul
         }
     }
     Ok(())
+}
+
+/// Adds what finished orders have deleted to the tenant's [`Doubts`], before they are replaced or
+/// removed. A failure stops nothing, because people must be forgotten in any case.
+async fn remember(router: &ShardRouter, tenant: &Tenant, names: &[&str]) {
+    let agreed = router.agreed();
+    let change = |doubts: &mut Doubts| {
+        for order in names.iter().filter_map(|name| find(agreed.state(), tenant, name)) {
+            let (Some(back), Some(ended_ms)) = (&order.back, order.ended_ms) else { continue };
+            if !back.people.is_empty() {
+                doubts.forgotten_ms = doubts.forgotten_ms.max(Some(order.reaches_ms()));
+                continue;
+            }
+            for &days in &order.days {
+                let deleted = Deleted { days, ended_ms };
+                doubts.deleted = Some(deleted.with(doubts.deleted));
+                for metric in &back.stays {
+                    let all = deleted.with(doubts.stays.get(metric).copied());
+                    doubts.stays.insert(metric.clone(), all);
+                }
+            }
+            // This bounds their number. A removed metric is doubted anyway if it comes back.
+            doubts.stays.retain(|metric, _| agreed.definitions_of(tenant).get(metric).is_some());
+        }
+    };
+    if let Err(error) = doubts::update(router, tenant, change).await {
+        tracing::warn!(%tenant, error, "cannot record earlier deletions: `as_of` will miss them");
+    }
 }
 
 /// Maximum number of attempts to remove a running replay, whose progress reports conflict with the
@@ -314,6 +350,7 @@ pub async fn remove(
                 "the new windows of `{metric}` are replacing the old ones right now"
             ));
         }
+        remember(router, tenant, &[metric]).await;
         match router
             .change(by, command(tenant, version, metric, None, router.clock().wall_ms())?)
             .await

@@ -8,7 +8,7 @@ use tallymesh_node::boot::Machine;
 use tallymesh_node_services::replay::order::{self, Order};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS, rfc3339};
 
-use crate::http::harness::{ForwardClock, TestNode, answer};
+use crate::http::harness::{ForwardClock, TestNode, answer, until_surveyed};
 
 /// A node with one event `a` and one event `b`, both of three days ago.
 async fn start() -> (TestNode, Arc<ForwardClock>) {
@@ -21,6 +21,13 @@ async fn start() -> (TestNode, Arc<ForwardClock>) {
     );
     assert!(node.post_json("/v1/events", &json!(events)).await.is_ok());
     (node, clock)
+}
+
+/// Sends one more event of three days ago.
+async fn send(node: &TestNode, name: &str, import: &str) {
+    let time_ms = node.node().app().now_ms() - 3 * DAY_MS;
+    let event = json!({"event": name, "import_label": import, "timestamp": time_ms});
+    assert!(node.post_json("/v1/events", &event).await.is_ok());
 }
 
 /// A time after all that has happened, and before all that follows.
@@ -69,6 +76,12 @@ async fn a_past_answer_is_incomplete_without_deleted_events() {
     ] {
         assert_eq!(receipt(&node, question, as_of_ms).await["complete"], is_complete, "{question}");
     }
+    // The same request replaces the first order, and deletes an event of another name.
+    send(&node, "c", "a").await;
+    node.take_back("/v1/events/delete", json!({"import": "a"})).await;
+    for (as_of_ms, is_complete) in [(before, false), (after, true)] {
+        assert_eq!(receipt(&node, "metric=a&range=7d", as_of_ms).await["complete"], is_complete);
+    }
     let forgotten = node.take_back("/v1/events/forget", json!({"users": ["b"]})).await;
     let forgotten = order_of(&node, &forgotten);
     assert_eq!(remove(&node, &forgotten).await, 404);
@@ -78,6 +91,37 @@ async fn a_past_answer_is_incomplete_without_deleted_events() {
     let failed = Order { failure: Some("too many".to_owned()), ..forgotten };
     store(&node, &failed).await;
     assert_eq!(remove(&node, &failed).await, 200);
+    assert_eq!(receipt(&node, "metric=b&range=7d", after).await["complete"], false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_is_incomplete_if_its_metric_went_on_counting_deleted_events() {
+    let (node, clock) = start().await;
+    let by_profile = json!({"name": "m", "event": ["c"], "dimensions": ["user.plan"]});
+    assert!(node.post_json("/v1/definitions", &by_profile).await.is_ok());
+    until_surveyed(&node).await;
+    send(&node, "c", "oops").await;
+    let deleted = node.take_back("/v1/events/delete", json!({"import": "oops"})).await;
+    assert_eq!(deleted["stays"], json!(["m"]), "{deleted}");
+    let after = moment(&node, &clock);
+    let check = async || {
+        for (question, is_complete) in
+            [("metric=m&range=7d", false), ("metric=m&range=1d", true), ("metric=c&range=7d", true)]
+        {
+            let got = receipt(&node, question, after).await;
+            assert_eq!(got["complete"], is_complete, "{question}: {got}");
+        }
+    };
+    check().await;
+    // Later orders, which have deleted nothing, push it off the list.
+    let mut later =
+        Order { days: Vec::new(), ended_ms: Some(after + 1), ..order_of(&node, &deleted) };
+    for number in 0..=order::BACK_KEPT_MAX as u64 {
+        (later.number, later.definition.name) = (number, number.to_string());
+        store(&node, &later).await;
+    }
+    assert!(!node.text("/v1/events/deletions").await.contains("import oops"));
+    check().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

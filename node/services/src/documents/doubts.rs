@@ -1,0 +1,107 @@
+//! Remembers why answers with `as_of` may differ from what was answered then, where nothing else in
+//! the metadata says so any more. Each tenant has one small document. It stays small by growing
+//! vaguer, so it may doubt an answer that is right.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange};
+use tallymesh_cluster::meta::{MetaCommand, MetaState};
+use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
+use tallymesh_protocol::replay::Days;
+use tallymesh_protocol::tenant::Tenant;
+
+const KIND: &str = "doubts";
+const NAME: &str = "as-of";
+/// Maximum number of attempts at a change. Other nodes may change the document concurrently.
+const ATTEMPTS_MAX: usize = 8;
+
+/// Times are UTC milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Doubts {
+    /// The last arrival that was within reach of a request to forget people that is no longer listed.
+    pub forgotten_ms: Option<i64>,
+    /// All deletions of events that are no longer listed.
+    pub deleted: Option<Deleted>,
+    /// For each defined metric, those of them that left it as it was.
+    pub stays: BTreeMap<String, Deleted>,
+}
+
+/// Events of some days were deleted, the last of them by `ended_ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deleted {
+    pub days: Days,
+    pub ended_ms: i64,
+}
+
+impl Deleted {
+    /// Covers both, and the days between them.
+    pub fn with(self, other: Option<Self>) -> Self {
+        let Self { days, ended_ms } = other.unwrap_or(self);
+        let (from_ms, to_ms) =
+            (days.from_ms.min(self.days.from_ms), days.to_ms.max(self.days.to_ms));
+        Self { days: Days { from_ms, to_ms }, ended_ms: ended_ms.max(self.ended_ms) }
+    }
+}
+
+impl Doubts {
+    pub fn of(state: &MetaState, tenant: &Tenant) -> Arc<Self> {
+        let document = state.documents.get(tenant.as_str(), KIND, NAME);
+        document.and_then(|document| document.parsed::<Self>()).unwrap_or_default()
+    }
+
+    /// The command that changes a tenant's doubts. `None` if they stay as they are.
+    pub fn changing(
+        state: &MetaState,
+        tenant: &Tenant,
+        at_ms: i64,
+        change: impl FnOnce(&mut Self),
+    ) -> Option<MetaCommand> {
+        let before = Self::of(state, tenant);
+        let mut after = Self::clone(&before);
+        change(&mut after);
+        (after != *before && state.all_read(FORMAT_DOCUMENTS)).then(|| {
+            MetaCommand::Document(DocumentChange {
+                tenant: tenant.clone(),
+                kind: KIND.to_owned(),
+                name: NAME.to_owned(),
+                from: version(state, tenant),
+                body: Some(serde_json::json!(after).to_string().into()),
+                by: None,
+                at_ms,
+            })
+        })
+    }
+}
+
+/// Changes a tenant's doubts. `change` is called again if another node was first.
+///
+/// # Errors
+/// The metadata is full, or its group has no majority.
+pub async fn update(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    change: impl Fn(&mut Doubts),
+) -> Result<(), String> {
+    let mut last = String::new();
+    for _ in 0..ATTEMPTS_MAX {
+        let (agreed, now_ms) = (router.agreed(), router.clock().wall_ms());
+        let Some(command) = Doubts::changing(agreed.state(), tenant, now_ms, &change) else {
+            return Ok(());
+        };
+        match Box::pin(router.decide(command)).await {
+            Err(why) if why.contains(CONFLICT) => last = why,
+            decided => return decided,
+        }
+        let from = version(agreed.state(), tenant);
+        router.has_heard(|state| version(state, tenant) > from).await;
+    }
+    Err(last)
+}
+
+fn version(state: &MetaState, tenant: &Tenant) -> u64 {
+    state.documents.get(tenant.as_str(), KIND, NAME).map_or(0, |document| document.newest.version)
+}
