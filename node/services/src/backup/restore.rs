@@ -36,6 +36,7 @@ use crate::alerts::{RULES, SILENCES, standing};
 use crate::config::backup::as_path;
 use crate::config::units::ByteSize;
 use crate::config::{Config, Lake, Retention};
+use crate::documents::doubts::Doubts;
 use crate::lake::store::Store;
 use crate::lake::unshared_bytes;
 use crate::node::machine::{Machine, node_options};
@@ -252,6 +253,7 @@ pub fn restore<'a>(
         let extended = extend_dedup_horizon(&mut state, manifest, now_ms);
         let is_silent = !choices.with_alerts && silence(&mut state, manifest, now_ms)?;
         forget_backups(&mut state, now_ms)?;
+        doubt_arrivals(&mut state, manifest, now_ms);
         order::resume(&mut state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
         let restoring = Restoring::begin(node_options(config, machine), &manifest.id)
             .map_err(|e| e.to_string())?;
@@ -374,6 +376,17 @@ fn leave_incidents(state: &mut MetaState) -> Result<(), String> {
 /// Removes the record of backups, because it describes those of the old cluster.
 fn forget_backups(state: &mut MetaState, at_ms: i64) -> Result<(), String> {
     write(state, Tenant::default(), (record::KIND, record::NAME), None, at_ms)
+}
+
+/// Records that the events since the backup are missing, or will have a later arrival. Full metadata
+/// must not prevent a restore.
+fn doubt_arrivals(state: &mut MetaState, manifest: &Manifest, at_ms: i64) {
+    let change = |doubts: &mut Doubts| doubts.add_arrivals(manifest.made_ms..at_ms);
+    if let Some(command) = Doubts::changing(state, &Tenant::default(), at_ms, change)
+        && let Err(error) = state.apply(command)
+    {
+        tracing::warn!(error, "cannot record the time since the backup: `as_of` will miss it");
+    }
 }
 
 struct ShardRestorer<'a> {

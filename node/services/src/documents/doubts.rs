@@ -3,6 +3,7 @@
 //! vaguer, so it may doubt an answer that is right.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,8 @@ const KIND: &str = "doubts";
 const NAME: &str = "as-of";
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
+/// Maximum number of periods with doubtful arrivals. Beyond it, the oldest become one.
+const PERIODS_MAX: usize = 64;
 
 /// Times are UTC milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +31,9 @@ pub struct Doubts {
     pub deleted: Option<Deleted>,
     /// For each defined metric, those of them that left it as it was.
     pub stays: BTreeMap<String, Deleted>,
+    /// Sorted periods in which other events had arrived than the stored arrival times say. They are
+    /// kept in the default tenant, and concern all tenants.
+    arrivals: Vec<Range<i64>>,
 }
 
 /// Events of some days were deleted, the last of them by `ended_ms`.
@@ -51,6 +57,24 @@ impl Doubts {
     pub fn of(state: &MetaState, tenant: &Tenant) -> Arc<Self> {
         let document = state.documents.get(tenant.as_str(), KIND, NAME);
         document.and_then(|document| document.parsed::<Self>()).unwrap_or_default()
+    }
+
+    /// Whether it is unknown which events had arrived by a time.
+    pub fn about_arrivals(state: &MetaState, at_ms: i64) -> bool {
+        Self::of(state, &Tenant::default()).arrivals.iter().any(|period| period.contains(&at_ms))
+    }
+
+    /// Adds a period for [`Self::about_arrivals`]. These must be the default tenant's doubts.
+    pub fn add_arrivals(&mut self, period: Range<i64>) {
+        if period.is_empty() || self.arrivals.contains(&period) {
+            return;
+        }
+        self.arrivals.push(period);
+        self.arrivals.sort_by_key(|period| period.start);
+        if self.arrivals.len() > PERIODS_MAX {
+            let (oldest, next) = (self.arrivals.remove(0), self.arrivals[0].clone());
+            self.arrivals[0] = oldest.start..oldest.end.max(next.end);
+        }
     }
 
     /// The command that changes a tenant's doubts. `None` if they stay as they are.
@@ -104,4 +128,17 @@ pub async fn update(
 
 fn version(state: &MetaState, tenant: &Tenant) -> u64 {
     state.documents.get(tenant.as_str(), KIND, NAME).map_or(0, |document| document.newest.version)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_periods_become_one() {
+        let mut doubts = Doubts::default();
+        (0..=PERIODS_MAX as i64).rev().for_each(|at| doubts.add_arrivals(10 * at..10 * at + 1));
+        assert_eq!(doubts.arrivals.len(), PERIODS_MAX);
+        assert_eq!(doubts.arrivals[..2], [0..11, 20..21]);
+    }
 }

@@ -5,7 +5,9 @@ use axum::extract::{Path, State};
 use serde::Serialize;
 use tallymesh_cluster::AdminError;
 use tallymesh_cluster::meta::losses::{self, Loss};
+use tallymesh_node_services::documents::doubts;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, rfc3339};
 use utoipa::ToSchema;
 
@@ -108,6 +110,10 @@ pub async fn dismiss(
         let detail = "there is no such loss: `tallymesh cluster losses` lists them";
         Problem::new(ErrorCode::NotFound, detail).field("id")
     })?;
+    // Events that were sent again have a later arrival, so `as_of` lacks them for good.
+    doubts::update(router, &Tenant::default(), |doubts| doubts.add_arrivals(loss.times()))
+        .await
+        .map_err(|why| refused(&app, AdminError(why)))?;
     let dismissed = router.change(&by, Loss::dismiss(id, &by, router.clock().wall_ms())).await;
     dismissed.map_err(|why| refused(&app, AdminError(why)))?;
     router.has_heard(|state| !losses::Losses::of(state).contains_key(&id)).await;

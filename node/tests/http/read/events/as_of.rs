@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::losses::Loss;
 use tallymesh_node::boot::Machine;
 use tallymesh_node_services::replay::order::{self, Order};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS, rfc3339};
@@ -157,5 +158,36 @@ async fn a_past_answer_is_incomplete_while_shards_are_far_from_the_clock() {
         clock.jump(jump_ms);
         let got = receipt(&node, "metric=a&range=7d", moment(&node, &clock)).await;
         assert_eq!(got["complete"], is_complete, "{got}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_is_incomplete_during_a_loss_even_if_that_is_dismissed() {
+    let (node, clock) = start().await;
+    let [before, during, after] = [(); 3].map(|()| moment(&node, &clock));
+    let loss = Loss { at_ms: after, shards: [(0, Some(during))].into() };
+    node.node().app().router.decide(loss.record(7, &Default::default())).await.expect("recorded");
+    assert!(answer(node.request(Method::DELETE, "/v1/cluster/losses/7")).await.is_ok());
+    for (as_of_ms, is_complete) in [(before, true), (during, false), (after, true)] {
+        assert_eq!(receipt(&node, "metric=a&range=7d", as_of_ms).await["complete"], is_complete);
+    }
+}
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_is_incomplete_between_a_backup_and_its_restore() {
+    use crate::http::backups::{at, back_up, bring};
+
+    let (mut node, clock) = start().await;
+    let (before, backups) = (moment(&node, &clock), node.dir().join("backups"));
+    back_up(&node, json!({"url": backups})).await;
+    let between = moment(&node, &clock);
+    node.stop().await;
+    let config = at(&node, &node.dir().join("new"));
+    bring(&node, &backups, &config).await.expect("restored");
+    node.restart_with(|own| *own = config).await;
+    let after = moment(&node, &clock);
+    for (as_of_ms, is_complete) in [(before, true), (between, false), (after, true)] {
+        assert_eq!(receipt(&node, "metric=a&range=7d", as_of_ms).await["complete"], is_complete);
     }
 }
