@@ -5,9 +5,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
+use tallymesh_cluster::Cluster;
 use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
@@ -20,6 +22,8 @@ const NAME: &str = "as-of";
 const ATTEMPTS_MAX: usize = 8;
 /// Maximum number of periods with doubtful arrivals. Beyond it, the oldest become one.
 const PERIODS_MAX: usize = 64;
+/// How often the clock is compared with the time of the shards, in milliseconds.
+const CLOCK_INTERVAL_MS: u64 = 10_000;
 
 /// Times are UTC milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +38,8 @@ pub struct Doubts {
     /// Sorted periods in which other events had arrived than the stored arrival times say. They are
     /// kept in the default tenant, and concern all tenants.
     arrivals: Vec<Range<i64>>,
+    /// For each member whose shards are far from the clock, the start of such a period.
+    apart_since_ms: BTreeMap<u64, i64>,
 }
 
 /// Events of some days were deleted, the last of them by `ended_ms`.
@@ -124,6 +130,35 @@ pub async fn update(
         router.has_heard(|state| version(state, tenant) > from).await;
     }
     Err(last)
+}
+
+/// Calls [`note_clock`] regularly. Never returns.
+pub(crate) async fn keep_noting_clock(router: &ShardRouter) {
+    loop {
+        if let Err(error) = note_clock(router).await {
+            tracing::debug!(error, "cannot record yet whether shards are far from the clock");
+        }
+        tokio::time::sleep(Duration::from_millis(CLOCK_INTERVAL_MS)).await;
+    }
+}
+
+/// Records when this node's shards get far from the clock, and when that is over, which may be after
+/// a restart. The clock of the time in between is not used: it may be years ahead.
+///
+/// # Errors
+/// As [`update`].
+pub async fn note_clock(router: &ShardRouter) -> Result<(), String> {
+    let me = router.cluster().map_or(0, Cluster::me);
+    let change = |doubts: &mut Doubts| {
+        let (local, clock) = (router.local(), router.clock());
+        if local.log_time_warning(&*clock).is_some() {
+            let since_ms = local.guarded_ms(&*clock).saturating_sub_unsigned(CLOCK_INTERVAL_MS);
+            doubts.apart_since_ms.entry(me).or_insert(since_ms);
+        } else if let Some(since_ms) = doubts.apart_since_ms.remove(&me) {
+            doubts.add_arrivals(since_ms..clock.wall_ms());
+        }
+    };
+    update(router, &Tenant::default(), change).await
 }
 
 fn version(state: &MetaState, tenant: &Tenant) -> u64 {

@@ -43,6 +43,7 @@ use super::read::{
 };
 use super::unreadable_files::next_order;
 use super::{forgotten, overflow, uncounted};
+use crate::documents::doubts;
 use crate::lake::History;
 use crate::lake::unreadable_files::BackupCopies;
 use crate::node::ids::IdGenerator;
@@ -95,11 +96,12 @@ impl Replays {
         })
     }
 
-    /// Carries out orders, and surveys new metrics, until the node stops.
+    /// Carries out orders, surveys new metrics, and notes a wrong clock, until the node stops.
     pub async fn run(self: Arc<Self>, context: Context) {
         tokio::select! {
             () = self.run_orders(context) => {}
             () = uncounted::keep_surveying(&self.router) => {}
+            () = doubts::keep_noting_clock(&self.router) => {}
         }
     }
 

@@ -6,10 +6,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_cluster::meta::losses::Loss;
 use tallymesh_node::boot::Machine;
+use tallymesh_node_services::documents::doubts;
 use tallymesh_node_services::replay::order::{self, Order};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, SECOND_MS, rfc3339};
 
-use crate::http::harness::{ForwardClock, TestNode, answer, until_surveyed};
+use crate::http::harness::{ForwardClock, TestNode, answer, in_time, pause, until_surveyed};
 
 /// A node with one event `a` and one event `b`, both of three days ago.
 async fn start() -> (TestNode, Arc<ForwardClock>) {
@@ -159,6 +160,22 @@ async fn a_past_answer_is_incomplete_while_shards_are_far_from_the_clock() {
         let got = receipt(&node, "metric=a&range=7d", moment(&node, &clock)).await;
         assert_eq!(got["complete"], is_complete, "{got}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_past_answer_stays_incomplete_once_shards_have_followed_the_clock() {
+    let (mut node, clock) = start().await;
+    clock.jump(HOUR_MS);
+    doubts::note_clock(&node.node().app().router).await.expect("recorded");
+    let during = moment(&node, &clock) - HOUR_MS / 2;
+    node.restart_with(|_| ()).await;
+    in_time("the end of the period", async {
+        while receipt(&node, "metric=a&range=7d", during).await["complete"] == true {
+            pause().await;
+        }
+    })
+    .await;
+    assert_eq!(receipt(&node, "metric=a&range=7d", moment(&node, &clock)).await["complete"], true);
 }
 
 #[tokio::test(flavor = "multi_thread")]
