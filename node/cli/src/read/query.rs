@@ -19,8 +19,8 @@ use crate::output::{Format, OutputArgs, Table, print_text};
 
 /// The causes that a receipt does not name. Older nodes do not name expiry either.
 const UNEXPLAINED: &str = "INCOMPLETE: events exceed a limit or lack profiles, or their sampling \
-                           is unknown, or --as-of cannot undo a deletion or a redefinition, or \
-                           data has expired";
+                           is unknown, or --as-of cannot undo a deletion, a redefinition, a \
+                           loss or a wrong clock, or data has expired";
 
 const EXAMPLES: &str = "\
 Examples:
