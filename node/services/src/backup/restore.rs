@@ -378,7 +378,7 @@ fn forget_backups(state: &mut MetaState, at_ms: i64) -> Result<(), String> {
     write(state, Tenant::default(), (record::KIND, record::NAME), None, at_ms)
 }
 
-/// Records that the events since the backup are missing, or will have a later arrival. Full metadata
+/// Records that the events since the backup are missing, or will arrive later. Full metadata
 /// must not prevent a restore.
 fn doubt_arrivals(state: &mut MetaState, manifest: &Manifest, at_ms: i64) {
     let change = |doubts: &mut Doubts| doubts.add_arrivals(manifest.made_ms..at_ms);

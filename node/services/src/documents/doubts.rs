@@ -29,7 +29,7 @@ const CLOCK_INTERVAL_MS: u64 = 10_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Doubts {
-    /// The last arrival that was within reach of a request to forget people that is no longer listed.
+    /// The last arrival within reach of a request to forget people that is no longer listed.
     pub forgotten_ms: Option<i64>,
     /// All deletions of events that are no longer listed.
     pub deleted: Option<Deleted>,
@@ -142,7 +142,7 @@ pub(crate) async fn keep_noting_clock(router: &ShardRouter) {
     }
 }
 
-/// Records when this node's shards get far from the clock, and when that is over, which may be after
+/// Records when this node's shards get far from the clock, and when that is over, perhaps after
 /// a restart. The clock of the time in between is not used: it may be years ahead.
 ///
 /// # Errors

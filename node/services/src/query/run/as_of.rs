@@ -26,7 +26,7 @@ impl Run {
         // Watermarks are whole minutes, so they can be compared as text.
         let then = rfc3339(Grain::Minute.floor(final_ms));
         receipt.watermark = receipt.watermark.take().min(Some(then));
-        // Events arrive by the time of their shards. While that is off, the period is not known yet.
+        // Events arrive by the time of their shards. While that is off, no period is recorded.
         let router = self.service.router();
         receipt.complete &= router.local().log_time_warning(&*router.clock()).is_none();
         // Lost events that were sent again have a later arrival, whatever their own time.
