@@ -14,6 +14,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
@@ -86,6 +87,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Sorted names (not paths) of the files in a directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     fn len(&self, path: &Path) -> io::Result<u64>;
+    /// When a file was last written, if that is known.
+    fn modified(&self, _path: &Path) -> Option<SystemTime> {
+        None
+    }
     /// True also if that cannot be found out, so that no data is taken for missing.
     fn exists(&self, path: &Path) -> bool;
     /// The error is an [`crate::Obstacle`] only if the sync has not begun, and so may be repeated.

@@ -399,9 +399,9 @@ impl HistoryReader for History {
         }
     }
 
-    fn note_use(&self, kept: &KeptFile) {
+    fn expect_use(&self, kept: &KeptFile) {
         if let Some(bucket) = self.bucket_of(kept) {
-            bucket.note_use(&kept.file.name);
+            bucket.expect_use(&kept.file.name);
         }
     }
 

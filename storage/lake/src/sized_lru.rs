@@ -18,6 +18,20 @@ impl<V> SizedLru<V> {
         self.entries.get(name).map(|(value, _)| value)
     }
 
+    /// Like [`Self::get`].
+    pub fn get_mut(&mut self, name: &str) -> Option<&mut V> {
+        self.entries.get_mut(name).map(|(value, _)| value)
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.entries.contains(name)
+    }
+
+    /// The least recently used entry, with its name.
+    pub fn oldest(&self) -> Option<(&str, &V)> {
+        self.entries.peek_lru().map(|(name, (value, _))| (name.as_str(), value))
+    }
+
     /// Adds or replaces an entry, even if it exceeds the size by itself. Returns the names of those
     /// that had to go.
     pub fn insert(&mut self, name: &str, value: V, bytes: u64) -> Vec<String> {

@@ -102,8 +102,8 @@ pub trait HistoryReader: Send + Sync {
     }
     /// Deletes cached files until the disk has ample room, even after `bytes` more are written.
     fn shrink_cache(&self, _bytes: u64) {}
-    /// Makes a file the last to leave the cache, if it is there. Never waits.
-    fn note_use(&self, _kept: &KeptFile) {}
+    /// Lets a file that will soon be read stay in the cache longer. Never waits for the disk.
+    fn expect_use(&self, _kept: &KeptFile) {}
     /// Opens a file that is on this machine. Never uses the network.
     fn open_kept(&self, kept: &KeptFile) -> Option<Arc<dyn OpenHistory>>;
     /// Opens a file, downloading it first if necessary. Fails with the reason if it cannot be read.

@@ -64,7 +64,11 @@ impl History {
     }
 
     fn already_open<F: OpenFile>(&self, open: &OpenCache<F>, kept: &KeptFile) -> Option<Arc<F>> {
-        open.get(&kept.file.name).inspect(|_| self.note_use(kept))
+        let file = open.get(&kept.file.name)?;
+        if let Some(bucket) = self.bucket_of(kept) {
+            bucket.note_use(&kept.file.name);
+        }
+        Some(file)
     }
 
     /// Returns a function that verifies and opens the content of a file. It must not be called on

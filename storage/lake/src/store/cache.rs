@@ -1,6 +1,8 @@
 //! The files of a bucket that are cached on this machine's disk. They need not survive a power cut,
 //! because whoever reads them checks their digests.
 
+mod segments;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
@@ -10,9 +12,10 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tallymesh_storage::disk::{Disk, unless_missing};
+use tokio::time::Instant;
 
 use super::Lake;
-use crate::sized_lru::SizedLru;
+use segments::Segments;
 
 /// Suffix of files that are being written.
 const PARTIAL: &str = ".part";
@@ -30,7 +33,11 @@ type Close = Box<dyn Fn(&str) + Send + Sync>;
 pub(super) struct DiskCache {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    files: Mutex<SizedLru<()>>,
+    /// Held while files are written or deleted, so that a deletion cannot overtake a write, and two
+    /// writes cannot count on the same room.
+    changing: Mutex<()>,
+    /// Never held while waiting for the disk, because queries and `/health` wait for it.
+    files: Mutex<Segments>,
     /// Files that have left the cache, but could not be deleted. They may have erased data.
     undeleted: Mutex<BTreeSet<String>>,
     /// Cached files that the store has lost.
@@ -65,17 +72,23 @@ impl Lake {
         }
     }
 
-    /// Whether a file is in the cache. Waits while another one is written to it.
     pub fn is_cached(&self, name: &str) -> bool {
-        let has = |cache: &DiskCache| cache.files.lock().get(&cached_name(name)).is_some();
-        self.cache.as_deref().is_some_and(has)
+        self.cache.as_ref().is_some_and(|cache| cache.touch(&cached_name(name)))
     }
 
     /// Records the use of a file that is open already, or the files that dashboards read all the
-    /// time would be the first to leave the cache. Does nothing if it would have to wait.
+    /// time would be the first to leave the cache.
     pub fn note_use(&self, name: &str) {
-        if let Some(mut files) = self.cache.as_ref().and_then(|cache| cache.files.try_lock()) {
-            files.get(&cached_name(name));
+        if let Some(cache) = &self.cache {
+            cache.files.lock().note_use(&cached_name(name), Instant::now());
+        }
+    }
+
+    /// Lets a file that will soon be read stay longer. It does not count as a use, or a slow scan
+    /// would seem to use its files twice.
+    pub fn expect_use(&self, name: &str) {
+        if let Some(cache) = &self.cache {
+            cache.touch(&cached_name(name));
         }
     }
 
@@ -103,23 +116,22 @@ impl DiskCache {
         let cache = Self {
             disk,
             dir,
-            files: Mutex::new(SizedLru::new(bytes_max)),
+            changing: Mutex::default(),
+            files: Mutex::new(Segments::new(bytes_max)),
             undeleted: Mutex::default(),
             spared: Mutex::default(),
             free_bytes_min: AtomicU64::new(0),
             close: OnceLock::new(),
         };
-        for name in cache.disk.list(&cache.dir)? {
+        let mut names = cache.disk.list(&cache.dir)?;
+        names.sort_by_cached_key(|name| cache.disk.modified(&cache.dir.join(name)));
+        for name in names {
             if name.ends_with(PARTIAL) {
                 cache.remove(&name);
             } else {
                 let bytes = cache.disk.len(&cache.dir.join(&name))?;
-                cache
-                    .files
-                    .lock()
-                    .insert(&name, (), bytes)
-                    .iter()
-                    .for_each(|old| cache.remove(old));
+                cache.fit(bytes);
+                cache.files.lock().insert(&name, bytes);
             }
         }
         Ok(cache)
@@ -138,7 +150,7 @@ impl DiskCache {
     /// `None` if the file is not cached. Fails if it is, but cannot be read now.
     pub fn read(&self, name: &str) -> Result<Option<Bytes>, String> {
         let name = cached_name(name);
-        if self.files.lock().get(&name).is_none() {
+        if !self.files.lock().note_use(&name, Instant::now()) {
             return Ok(None);
         }
         let path = self.dir.join(name);
@@ -148,56 +160,63 @@ impl DiskCache {
         })
     }
 
-    /// Caches a file, and removes the least recently used ones if there is no room. A failure is
-    /// only logged: a full disk must prevent neither uploads nor queries.
+    /// See [`Segments::touch`].
+    fn touch(&self, cached_name: &str) -> bool {
+        self.files.lock().touch(cached_name)
+    }
+
+    /// Caches a file, and removes others if there is no room. A failure is only logged: a full disk
+    /// must prevent neither uploads nor queries.
     pub fn keep(&self, name: &str, bytes: &[u8]) {
-        let (name, mut files) = (cached_name(name), self.files.lock());
+        let (name, _changing) = (cached_name(name), self.changing.lock());
         self.spared.lock().remove(&name);
-        if files.get(&name).is_some() {
+        if self.touch(&name) || !self.make_room(bytes.len() as u64) {
             return;
         }
-        if !self.make_room(&mut files, bytes.len() as u64) {
-            return;
-        }
-        // If the cache is at its own limit, these go last.
-        for spared in &*self.spared.lock() {
-            files.get(spared);
-        }
-        files.insert(&name, (), bytes.len() as u64).iter().for_each(|old| self.remove(old));
+        self.fit(bytes.len() as u64);
         let partial = format!("{name}{PARTIAL}");
         let path = self.dir.join(&partial);
         let written = self.disk.create(&path).and_then(|mut out| out.append(bytes));
         if let Err(error) = written.and_then(|()| self.disk.rename(&path, &self.dir.join(&name))) {
-            files.remove(&name);
             self.remove(&partial);
             let path = path.display();
             tracing::warn!(%path, %error, "a history file could not be cached on this machine");
+            return;
         }
+        self.files.lock().insert(&name, bytes.len() as u64);
     }
 
     fn shrink(&self, bytes: u64) {
-        self.make_room(&mut self.files.lock(), bytes);
+        let _changing = self.changing.lock();
+        self.make_room(bytes);
+    }
+
+    /// Makes room for `bytes` more within the cache's own limit.
+    fn fit(&self, bytes: u64) {
+        let dropped = self.files.lock().fit(bytes, |name| self.is_spared(name));
+        dropped.iter().for_each(|old| self.remove(old));
     }
 
     /// Returns whether the disk now has room for `bytes` more.
-    fn make_room(&self, files: &mut SizedLru<()>, bytes: u64) -> bool {
+    fn make_room(&self, bytes: u64) -> bool {
         let needed = self.free_bytes_min.load(Ordering::Relaxed).saturating_add(bytes);
-        let lacking = needed.saturating_sub(self.free_bytes(files));
+        let lacking = needed.saturating_sub(self.free_bytes());
         if lacking == 0 {
             return true;
         }
-        let dropped = files.shrink_by(lacking, |name| self.spared.lock().contains(name));
+        let dropped = self.files.lock().shrink_by(lacking, |name| self.is_spared(name));
         dropped.iter().for_each(|old| self.remove(old));
         // A file that is being read frees nothing yet.
-        self.free_bytes(files) >= needed
+        self.free_bytes() >= needed
     }
 
     /// Measures the disk, and starts afresh if somebody has deleted the folder. A disk that cannot
     /// be measured counts as unlimited.
-    fn free_bytes(&self, files: &mut SizedLru<()>) -> u64 {
+    fn free_bytes(&self) -> u64 {
         let mut space = self.disk.space(&self.dir);
         if space.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            files.shrink_by(u64::MAX, |_| false).iter().for_each(|lost| self.remove(lost));
+            let lost = self.files.lock().shrink_by(u64::MAX, |_| false);
+            lost.iter().for_each(|name| self.remove(name));
             space = self.disk.create_dir_all(&self.dir).and_then(|()| self.disk.space(&self.dir));
         }
         space.map_or(u64::MAX, |space| space.free_bytes)
@@ -205,9 +224,13 @@ impl DiskCache {
 
     fn spare(&self, name: &str) {
         let (name, mut files) = (cached_name(name), self.files.lock());
-        if files.get(&name).is_some() {
+        if files.touch(&name) {
             self.spared.lock().insert(name);
         }
+    }
+
+    fn is_spared(&self, cached_name: &str) -> bool {
+        self.spared.lock().contains(cached_name)
     }
 
     pub fn stop_sparing(&self, name: &str) {
@@ -215,17 +238,18 @@ impl DiskCache {
     }
 
     pub fn forget(&self, name: &str) {
-        let (name, mut files) = (cached_name(name), self.files.lock());
-        if files.remove(&name).is_some() {
+        let (name, _changing) = (cached_name(name), self.changing.lock());
+        let was_cached = self.files.lock().remove(&name);
+        if was_cached {
             self.remove(&name);
         }
     }
 
     /// Tries again to delete the files that have left the cache.
     pub fn delete_leftovers(&self) -> Result<(), String> {
-        let mut files = self.files.lock();
+        let _changing = self.changing.lock();
         let names = std::mem::take(&mut *self.undeleted.lock());
-        names.iter().filter(|name| files.get(name).is_none()).for_each(|name| self.remove(name));
+        names.iter().filter(|name| !self.touch(name)).for_each(|name| self.remove(name));
         let left = self.undeleted.lock().first().map(|name| self.dir.join(name));
         left.map_or(Ok(()), |path| Err(format!("{} cannot be deleted", path.display())))
     }
@@ -245,6 +269,9 @@ impl DiskCache {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::time::{Duration, UNIX_EPOCH};
+
     use tallymesh_storage::disk::{RealDisk, SimDisk};
 
     use super::*;
@@ -306,6 +333,37 @@ mod tests {
         cache.keep("a", &[0; 20]);
         cache.shrink(100);
         assert!(disk.files().is_empty());
+    }
+
+    #[test]
+    fn after_a_restart_the_oldest_file_leaves_first() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, second) in [("a", 3), ("b", 1), ("c", 2)] {
+            let path = dir.path().join(name);
+            std::fs::write(&path, name).unwrap();
+            let written = UNIX_EPOCH + Duration::from_secs(second);
+            std::fs::File::open(path).unwrap().set_modified(written).unwrap();
+        }
+        let cache = DiskCache::open(Arc::new(RealDisk), dir.path().to_owned(), 2).unwrap();
+        assert_eq!(cache.names(), ["a", "c"]);
+    }
+
+    #[test]
+    fn readers_do_not_wait_for_a_write_that_hangs() {
+        let ((disk, cache), patience) = (full_cache(), Duration::from_secs(30));
+        let ((closing, closed), (answering, answered)) = (mpsc::channel(), mpsc::channel());
+        let _ = cache.close.set(Box::new(move |_| closing.send(()).unwrap()));
+        disk.hang();
+        let answer = std::thread::scope(|scope| {
+            scope.spawn(|| cache.keep("d", &[0; 20]));
+            let answer = closed.recv_timeout(patience).and_then(|()| {
+                scope.spawn(|| answering.send((cache.stats().files, cache.read("b").is_ok())));
+                answered.recv_timeout(patience)
+            });
+            disk.go_on();
+            answer
+        });
+        assert_eq!(answer, Ok((2, true)));
     }
 
     #[test]

@@ -124,6 +124,23 @@ async fn a_smaller_cache_frees_the_disk_at_the_start() {
     assert_eq!(bucket.disk.list("/shelf".as_ref()).expect("lists").len(), 2);
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_a_file_that_is_read_again_later_outlasts_a_scan() {
+    let mut bucket = Bucket::new(15, 100_000, &[]).await;
+    let (lake, files) = (bucket.lake.clone(), Vec::from_iter(bucket.files.drain(..4)));
+    for file in &files {
+        lake.fetch(file).await.expect("arrives");
+    }
+    lake.fetch(&files[0]).await.expect("is cached");
+    tokio::time::advance(Duration::from_secs(10)).await;
+    lake.expect_use("f1");
+    lake.note_use("f2");
+    lake.fetch(&files[3]).await.expect("is cached");
+    bucket.seconds_to_fetch().await;
+    let cached = ["f0", "f1", "f2", "f3"].map(|name| lake.is_cached(name));
+    assert_eq!(cached, [false, false, true, true]);
+}
+
 #[test]
 fn the_small_files_of_seven_years_stay_open() {
     let (open, (file, bytes)) = (OpenFiles::default(), one_file());

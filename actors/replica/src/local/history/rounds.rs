@@ -118,7 +118,7 @@ impl LocalShards {
         self.read_with(scan, &HashMap::new(), should_stop)?;
         // Downloads should displace the files that are needed last, and not those that come next.
         if let Some(reader) = self.inner.history.get() {
-            scan.remaining().files().iter().rev().for_each(|kept| reader.note_use(kept));
+            scan.remaining().files().iter().rev().for_each(|kept| reader.expect_use(kept));
         }
         Ok(())
     }

@@ -76,6 +76,10 @@ impl Store {
         self.0.note_use(name);
     }
 
+    pub fn expect_use(&self, name: &str) {
+        self.0.expect_use(name);
+    }
+
     pub fn spare(&self, name: &str) {
         self.0.spare(name);
     }

@@ -59,6 +59,10 @@ impl Store {
         match *self {}
     }
 
+    pub fn expect_use(&self, _: &str) {
+        match *self {}
+    }
+
     pub fn spare(&self, _: &str) {
         match *self {}
     }
