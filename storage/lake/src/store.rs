@@ -364,12 +364,19 @@ impl Lake {
         if let Some(bytes) = &*claim {
             return Ok(bytes.clone());
         }
+        // A bucket that hangs keeps all slots taken.
+        if self.is_cached(&file.name)
+            && let Some(bytes) = self.blocking(file, Self::kept_whole).await?
+        {
+            return Ok(bytes);
+        }
         let slots = self.downloads.slots_for(file.bytes).await;
         let (lake, file) = (self.clone(), file.clone());
         // A download that has begun goes on if its query gives up. Otherwise a file that takes
         // longer than the query's timeout would never arrive.
         let task = tokio::spawn(async move {
             let _slots = slots;
+            // It may be in a directory, or an upload may have cached it meanwhile.
             if let Some(bytes) = lake.blocking(&file, Self::kept_whole).await? {
                 return Ok(bytes);
             }

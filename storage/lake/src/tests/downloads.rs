@@ -68,6 +68,16 @@ async fn a_download_outlives_the_query_that_began_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cached_file_is_read_while_all_downloads_hang() {
+    let faults = [&[Fault::None][..], &[Fault::Silent; 32]].concat();
+    let mut bucket = Bucket::new(33, 100, &faults).await;
+    let (cached, patience) = (bucket.files.remove(0), Duration::from_millis(500));
+    bucket.lake.fetch(&cached).await.expect("arrives");
+    assert!(timeout(patience, bucket.seconds_to_fetch()).await.is_err());
+    timeout(patience, bucket.lake.fetch(&cached)).await.expect("at once").expect("is cached");
+}
+
+#[tokio::test(start_paused = true)]
 async fn silence_costs_seconds_and_a_slow_answer_is_still_taken() {
     for (faults, seconds) in [
         (&[Fault::Silent][..], 2),
