@@ -146,7 +146,7 @@ pub struct HistoryStatus {
 #[derive(Default)]
 pub(super) struct SearchFiles {
     fetched: HashMap<String, Arc<dyn OpenRaw>>,
-    _room: Option<OwnedSemaphorePermit>,
+    _room: Option<[OwnedSemaphorePermit; 2]>,
 }
 
 impl SearchFiles {
@@ -248,10 +248,16 @@ impl LocalShards {
         missing: &[Arc<KeptFile>],
         until: Instant,
     ) -> Result<SearchFiles, Problem> {
-        let room = tokio::time::timeout_at(until, self.inner.room.hold(missing)).await;
-        let room = room.map_err(|_| store_timed_out())?;
-        let mut fetching: FuturesOrdered<_> =
-            missing.iter().map(|kept| self.fetch_one_raw(others, kept)).collect();
+        let (files, room) = (rounds::next_round(missing), &self.inner.room.searches);
+        let held = tokio::time::timeout_at(until, room.hold(&self.inner.room, &files)).await;
+        let held = held.map_err(|_| store_timed_out())?;
+        let mut fetching = FuturesOrdered::new();
+        for kept in &files {
+            fetching.push_back(async move {
+                let _turn = room.turn_to_fetch().await;
+                self.fetch_one_raw(others, kept).await
+            });
+        }
         let first = tokio::time::timeout_at(until, fetching.next()).await;
         let mut fetched = HashMap::from_iter(first.map_err(|_| store_timed_out())?.transpose()?);
         // The search itself needs time, too.
@@ -261,7 +267,7 @@ impl LocalShards {
         {
             fetched.insert(name, open);
         }
-        Ok(SearchFiles { fetched, _room: Some(room) })
+        Ok(SearchFiles { fetched, _room: Some(held) })
     }
 
     /// Returns the start of each day for which a file has windows, in UTC milliseconds.

@@ -29,6 +29,9 @@ const NODE_BYTES_MAX: u32 = 256 << 20;
 /// The least that a file counts for, in bytes, because its footer and keys take memory, too.
 const FILE_BYTES_MIN: u32 = 128 << 10;
 
+// A round that is larger than a room would wait for ever.
+const _: () = assert!(ROUND_BYTES_MAX <= QUERY_BYTES_MAX && QUERY_BYTES_MAX <= NODE_BYTES_MAX);
+
 /// A query of one shard that pauses at a file that is not on this machine.
 pub(in crate::local) trait Scan: Send + 'static {
     /// Reads until it is done, or comes to a file that `open` does not have.
@@ -52,21 +55,44 @@ impl Default for QueryRoom {
     }
 }
 
+impl QueryRoom {
+    /// Waits until the files of a round can be held. Whoever has the permits must not wait for more.
+    pub async fn hold(
+        &self,
+        node: &NodeRoom,
+        round: &[Arc<KeptFile>],
+    ) -> [OwnedSemaphorePermit; 2] {
+        let bytes = round.iter().map(|kept| weight(kept)).sum::<u32>();
+        // The query's own room comes first, so that its waiting shards hold up no other query.
+        let of_query = take(&self.bytes, bytes).await;
+        [of_query, take(&node.bytes, bytes).await]
+    }
+
+    /// Waits until one more file may be asked for.
+    pub async fn turn_to_fetch(&self) -> OwnedSemaphorePermit {
+        take(&self.fetches, 1).await
+    }
+}
+
 /// The limits that all queries of a node share.
 pub(in crate::local) struct NodeRoom {
     bytes: Arc<Semaphore>,
     /// Rounds that are being read. They leave query permits for those who need no download.
     readers: Arc<Semaphore>,
+    /// Searches come shard by shard, so all of them together count as one query.
+    pub searches: QueryRoom,
+    /// So do the journeys that other nodes ask for.
+    pub journeys_of_others: Arc<QueryRoom>,
 }
 
 impl NodeRoom {
     pub fn new(threads: usize) -> Self {
-        Self { bytes: semaphore(NODE_BYTES_MAX as usize), readers: semaphore(threads) }
-    }
-
-    /// Waits until these files can be held. Whoever has the permit must not wait for another.
-    pub async fn hold(&self, files: &[Arc<KeptFile>]) -> OwnedSemaphorePermit {
-        take(&self.bytes, weight_of_all(files).min(NODE_BYTES_MAX)).await
+        Self {
+            bytes: semaphore(NODE_BYTES_MAX as usize),
+            readers: semaphore(threads),
+            searches: QueryRoom::default(),
+            journeys_of_others: Arc::default(),
+        }
     }
 }
 
@@ -83,14 +109,12 @@ fn weight(kept: &KeptFile) -> u32 {
     kept.file.bytes.clamp(FILE_BYTES_MIN.into(), QUERY_BYTES_MAX.into()) as u32
 }
 
-fn weight_of_all(files: &[Arc<KeptFile>]) -> u32 {
-    files.iter().map(|kept| weight(kept)).fold(0, u32::saturating_add)
-}
-
-/// The first of the remaining files that fit into a round.
-fn next_round(remaining: &Remaining) -> Vec<Arc<KeptFile>> {
+/// The first of these files that fit into a round.
+pub(in crate::local) fn next_round<'f>(
+    files: impl IntoIterator<Item = &'f Arc<KeptFile>>,
+) -> Vec<Arc<KeptFile>> {
     let mut bytes = 0;
-    let fitting = remaining.files().iter().enumerate().take_while(|(nth, kept)| {
+    let fitting = files.into_iter().enumerate().take_while(|(nth, kept)| {
         bytes += weight(kept);
         *nth == 0 || bytes <= ROUND_BYTES_MAX
     });
@@ -173,15 +197,13 @@ impl LocalShards {
         room: &QueryRoom,
     ) -> Result<Round, Problem> {
         let reader = self.reader()?;
-        let files = next_round(scan.remaining());
-        // The query's own room comes first, so that its waiting shards hold up no other query.
-        let of_query = take(&room.bytes, weight_of_all(&files)).await;
-        let of_node = self.inner.room.hold(&files).await;
-        let mut round = Round { files: HashMap::new(), _room: [of_query, of_node] };
+        let files = next_round(scan.remaining().files());
+        let held = room.hold(&self.inner.room, &files).await;
+        let mut round = Round { files: HashMap::new(), _room: held };
         let mut fetching = FuturesUnordered::new();
         for kept in &files {
             fetching.push(async move {
-                let _fetch = take(&room.fetches, 1).await;
+                let _turn = room.turn_to_fetch().await;
                 let opened = if kept.file.is_raw() {
                     reader.fetch_raw(others, kept).await.map(Opened::Events)
                 } else {

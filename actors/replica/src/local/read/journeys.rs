@@ -90,8 +90,9 @@ impl LocalShards {
         mut asked: ShardRowsQuery,
         until: Instant,
     ) -> Vec<u8> {
-        let (times, budget, known) =
-            ((asked.from_ms, asked.to_ms), RowsBudget::new(SENT_ROWS_MAX), asked.known.take());
+        let (times, known) = ((asked.from_ms, asked.to_ms), asked.known.take());
+        let room = self.inner.room.journeys_of_others.clone();
+        let budget = RowsBudget { room, ..RowsBudget::new(SENT_ROWS_MAX) };
         let found = self.rows(cluster, shard, Arc::new(asked), &budget, until).await;
         let encode = move || {
             if let (Ok(found), Some(known)) = (&found, &known)

@@ -131,6 +131,18 @@ fn new_year() -> Arc<ShardQuery> {
     })
 }
 
+/// Asks for the rows of a day, counted from that of the files.
+fn by_plan(day: i64) -> ShardRowsQuery {
+    ShardRowsQuery {
+        tenant: "default".to_owned(),
+        // Stored rows have no properties, so this needs the events.
+        groups: vec!["properties.plan".to_owned()],
+        from_ms: NEW_YEAR_MS + day * DAY_MS,
+        to_ms: NEW_YEAR_MS + (day + 1) * DAY_MS,
+        ..ShardRowsQuery::default()
+    }
+}
+
 /// Starts a node that reads from `store`, and gives each shard this many files of 1 MiB.
 async fn with_files(
     dir: &Path,
@@ -247,16 +259,8 @@ async fn a_journey_fails_if_any_of_its_files_is_unreadable() {
     std::fs::remove_file(path).expect("removes");
 
     node.send_saved(3).await;
-    let by_plan = ShardRowsQuery {
-        tenant: "default".to_owned(),
-        // Stored rows have no properties, so this needs the events.
-        groups: vec!["properties.plan".to_owned()],
-        from_ms: NEW_YEAR_MS,
-        to_ms: NEW_YEAR_MS + DAY_MS,
-        ..ShardRowsQuery::default()
-    };
     // Rows of sessions are not cached.
-    for asked in [by_plan.clone(), ShardRowsQuery { is_by_session: true, ..by_plan }] {
+    for asked in [by_plan(0), ShardRowsQuery { is_by_session: true, ..by_plan(0) }] {
         let (budget, until) = (RowsBudget::of_answer(), Instant::now() + PATIENCE);
         let found = router.local().rows(router, shard, asked.into(), &budget, until).await;
         let problem = found.expect_err("is incomplete");
@@ -264,4 +268,42 @@ async fn a_journey_fails_if_any_of_its_files_is_unreadable() {
         assert!(budget.take(8_000_000), "the next attempt has the whole budget");
     }
     router.shutdown().await;
+}
+
+/// Starts a node with one file of events, for which `store` never answers.
+async fn with_hanging_file(dir: &Path, store: &Arc<CountingStore>) -> Node {
+    let prepare = |router: &ShardRouter| router.local().read_history_with(store.clone());
+    let node = Box::pin(Node::start_with(dir, 1, None, |_| (), prepare)).await;
+    node.store_events(0..1).await;
+    store.denial.get_or_init(String::new);
+    store.hangs.store(true, Ordering::Relaxed);
+    node
+}
+
+/// Runs a search, and a journey for another node.
+async fn search_and_follow(router: &ShardRouter, timeout: Duration) {
+    let (local, shard, deadline) = (router.local(), ShardId(0), Instant::now() + timeout);
+    let search = ShardEventsQuery { limit: 1, ..ShardEventsQuery::all("default") };
+    let sessions = ShardRowsQuery { is_by_session: true, ..by_plan(0) };
+    let (found, _) = tokio::join!(
+        Box::pin(local.events(router, shard, search, deadline)),
+        Box::pin(local.rows_for_others(router, shard, sessions, deadline)),
+    );
+    assert!(found.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn searches_and_journeys_of_other_nodes_fetch_as_much_as_one_query_each() {
+    let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
+    let node = with_hanging_file(dir.path(), &store).await;
+    let requests = || store.refusals.load(Ordering::Relaxed);
+    tokio::select! {
+        _ = join_all((0..40).map(|_| search_and_follow(&node.router, PATIENCE))) => panic!("they hang"),
+        () = async {
+            until("both rooms are full", async || requests() >= 2 * 32).await;
+            search_and_follow(&node.router, Duration::from_millis(200)).await;
+            assert_eq!(requests(), 2 * 32);
+        } => {}
+    }
+    node.router.shutdown().await;
 }
