@@ -16,7 +16,7 @@ use tallymesh_storage::windows::{KeptFile, OpenHistory, Remaining};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::{OtherCopies, QUERY_FETCHES_MAX, Unread, store_timed_out};
+use super::{OtherCopies, QUERY_FETCHES_MAX, Unread, events_unread, store_timed_out};
 use crate::local::LocalShards;
 use crate::local::problems::timed_out;
 
@@ -40,7 +40,9 @@ pub(in crate::local) trait Scan: Send + 'static {
     fn remaining(&self) -> &Remaining;
 
     /// Leaves out a file that cannot be fetched, or fails.
-    fn do_without(&mut self, kept: &KeptFile, unread: Unread) -> Result<(), Problem>;
+    fn do_without(&mut self, _kept: &KeptFile, unread: Unread) -> Result<(), Problem> {
+        Err(events_unread(&unread.why))
+    }
 }
 
 /// The limits that the shards of one query share.
@@ -127,7 +129,7 @@ enum Opened {
 }
 
 /// The fetched files of a round, by name. It gives its room back when it is dropped.
-struct Round {
+pub(in crate::local) struct Round {
     files: HashMap<String, Opened>,
     _room: [OwnedSemaphorePermit; 2],
 }
@@ -176,32 +178,46 @@ impl LocalShards {
         until: Instant,
     ) -> Result<S, Problem> {
         while !scan.remaining().files().is_empty() {
-            let round = timeout_at(until, self.fetch_round(others, &mut scan, room)).await;
-            let round = round.map_err(|_| store_timed_out())??;
-            let reader = timeout_at(until, take(&self.inner.room.readers, 1)).await;
-            let (reader, local) = (reader.map_err(|_| timed_out())?, self.clone());
-            let read = self.run_with_permit(until, move |should_stop| {
-                // Both are held until the reading ends, even if the caller has stopped waiting.
-                let (_reader, round) = (reader, round);
-                local.read_with(&mut scan, &round.files, should_stop).map(|()| scan)
-            });
-            scan = read.await??;
+            let files = next_round(scan.remaining().files());
+            let do_without = |kept: &KeptFile, unread: Unread| scan.do_without(kept, unread);
+            let round = self.fetch_round(others, &files, do_without, room, until).await?;
+            scan = self.read_round(scan, round, until).await?;
         }
         Ok(scan)
     }
 
-    async fn fetch_round(
+    /// Has a scan go on with the files of a round.
+    pub(in crate::local) async fn read_round<S: Scan>(
+        &self,
+        mut scan: S,
+        round: Round,
+        until: Instant,
+    ) -> Result<S, Problem> {
+        let reader = timeout_at(until, take(&self.inner.room.readers, 1)).await;
+        let (reader, local) = (reader.map_err(|_| timed_out())?, self.clone());
+        let read = self.run_with_permit(until, move |should_stop| {
+            // Both are held until the reading ends, even if the caller has stopped waiting.
+            let (_reader, round) = (reader, round);
+            local.read_with(&mut scan, &round.files, should_stop).map(|()| scan)
+        });
+        read.await?
+    }
+
+    /// Fetches the files that [`next_round`] has chosen. See [`Scan::do_without`].
+    pub(in crate::local) async fn fetch_round(
         &self,
         others: &dyn OtherCopies,
-        scan: &mut impl Scan,
+        files: &[Arc<KeptFile>],
+        mut do_without: impl FnMut(&KeptFile, Unread) -> Result<(), Problem>,
         room: &QueryRoom,
+        until: Instant,
     ) -> Result<Round, Problem> {
         let reader = self.reader()?;
-        let files = next_round(scan.remaining().files());
-        let held = room.hold(&self.inner.room, &files).await;
-        let mut round = Round { files: HashMap::new(), _room: held };
+        let held = timeout_at(until, room.hold(&self.inner.room, files)).await;
+        let mut round =
+            Round { files: HashMap::new(), _room: held.map_err(|_| store_timed_out())? };
         let mut fetching = FuturesUnordered::new();
-        for kept in &files {
+        for kept in files {
             fetching.push(async move {
                 let _turn = room.turn_to_fetch().await;
                 let opened = if kept.file.is_raw() {
@@ -212,10 +228,12 @@ impl LocalShards {
                 (kept, opened)
             });
         }
-        while let Some((kept, opened)) = fetching.next().await {
+        while let Some((kept, opened)) =
+            timeout_at(until, fetching.next()).await.map_err(|_| store_timed_out())?
+        {
             match opened {
                 Ok(opened) => drop(round.files.insert(kept.file.name.clone(), opened)),
-                Err(unread) => scan.do_without(kept, unread)?,
+                Err(unread) => do_without(kept, unread)?,
             }
         }
         Ok(round)

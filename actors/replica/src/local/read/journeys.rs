@@ -18,10 +18,11 @@ use tallymesh_protocol::query::journeys::{
 };
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::journeys::{GatherStopped, Gathering, READ_BYTES_MAX};
-use tallymesh_storage::windows::ScanStopped;
+use tallymesh_storage::windows::{KeptFile, ScanStopped};
 use tokio::time::Instant;
 
-use crate::local::history::rounds::{QueryRoom, Scan};
+use crate::local::history::rounds::{QueryRoom, Scan, next_round};
+use crate::local::history::{Unread, events_unread};
 use crate::local::problems::{timed_out, unavailable};
 use crate::local::{ClusterContext, LocalShards};
 use row_cache::RowCache;
@@ -121,44 +122,58 @@ impl LocalShards {
         self.options().blocking.run(encode).await.unwrap_or_else(failed)
     }
 
-    /// Reads the events that the cache lacks for a query, until a file has to be fetched. Returns
-    /// `None` if the query needs the individual events. Unless `may_fetch` is set, files that are
-    /// not on this node are left out.
+    /// Reads the events that the cache lacks for a query. Returns `None` if the query needs the
+    /// individual events. Without `room`, files that are not on this node are left out.
     async fn fill_cache(
         &self,
         cluster: &dyn ClusterContext,
         shard: ShardId,
         asked: &Arc<ShardRowsQuery>,
-        may_fetch: bool,
+        room: Option<&QueryRoom>,
         until: Instant,
     ) -> Result<Option<CacheScan>, Problem> {
         let Some(properties) = asked.properties() else { return Ok(None) };
+        // Held throughout, or rows that are too many for the cache would be read again and again.
         let cached = self.inner.rows.get(shard, &asked.tenant, &properties);
-        let known = tokio::time::timeout_at(until, cached.rows.clone().lock_owned()).await;
-        let mut known = known.map_err(|_| timed_out())?;
-        // Frees the rows that were cached while another node led the shard.
-        if let Ok(mut theirs) = cached.remote_runs.try_lock() {
-            *theirs = TheirRuns::default();
+        let (mut fetched, mut read_bytes) = (None, 0);
+        loop {
+            let known = tokio::time::timeout_at(until, cached.rows.clone().lock_owned()).await;
+            let mut known = known.map_err(|_| timed_out())?;
+            // Frees the rows that were cached while another node led the shard.
+            if let Ok(mut theirs) = cached.remote_runs.try_lock() {
+                *theirs = TheirRuns::default();
+            }
+            let events = known.pins(asked);
+            let pinned =
+                self.look(cluster, shard, until, move |state| state.pin_raw(&events)).await?;
+            let (remaining, lacking_bytes) = known
+                .lacking(&pinned, asked)
+                .map_err(|stopped| self.problem_of(stopped, shard, None))?;
+            read_bytes = lacking_bytes.max(read_bytes);
+            let scan = CacheScan {
+                local: self.clone(),
+                shard,
+                asked: asked.clone(),
+                keys: self.identities(cluster, &asked.tenant)?,
+                properties: properties.clone(),
+                cached: cached.clone(),
+                known,
+                pinned,
+                remaining,
+                read_bytes,
+                may_fetch: room.is_some(),
+            };
+            let scan = match fetched.take() {
+                Some(round) => self.read_round(scan, round, until).await?,
+                None => self.begin(scan, until).await?,
+            };
+            let files = next_round(scan.remaining.files());
+            let Some(room) = room.filter(|_| !files.is_empty()) else { return Ok(Some(scan)) };
+            // Unlocks the rows for queries that need no download. They may adapt them to a later
+            // state of the shard, so this one has to pin it again, too.
+            drop(scan);
+            fetched = Some(self.fetch_round(cluster, &files, fail_without, room, until).await?);
         }
-        let events = known.pins(asked);
-        let pinned = self.look(cluster, shard, until, move |state| state.pin_raw(&events)).await?;
-        let (remaining, read_bytes) = known
-            .lacking(&pinned, asked)
-            .map_err(|stopped| self.problem_of(stopped, shard, None))?;
-        let scan = CacheScan {
-            local: self.clone(),
-            shard,
-            asked: asked.clone(),
-            keys: self.identities(cluster, &asked.tenant)?,
-            properties,
-            cached,
-            known,
-            pinned,
-            remaining,
-            read_bytes,
-            may_fetch,
-        };
-        self.begin(scan, until).await.map(Some)
     }
 
     /// Has a scan read what it can without the network.
@@ -214,12 +229,12 @@ impl LocalShards {
         budget: &RowsBudget,
         until: Instant,
     ) -> Found {
-        if let Some(scan) = self.fill_cache(cluster, shard, &asked, true, until).await? {
-            let scan = self.read_in_rounds(cluster, scan, &budget.room, until).await?;
-            if let Some(found) = self.run_with_permit(until, move |_| scan.finish()).await? {
-                self.inner.rows.note(&asked, self.options().clock.wall_ms());
-                return Ok(found);
-            }
+        if let Some(scan) =
+            self.fill_cache(cluster, shard, &asked, Some(&*budget.room), until).await?
+            && let Some(found) = self.run_with_permit(until, move |_| scan.finish()).await?
+        {
+            self.inner.rows.note(&asked, self.options().clock.wall_ms());
+            return Ok(found);
         }
         let events = asked.events(true);
         let pinned = self.look(cluster, shard, until, move |state| state.pin_raw(&events)).await?;
@@ -255,10 +270,14 @@ impl LocalShards {
             let asked = Arc::new(question.asked);
             // Nothing is fetched: otherwise rows that do not stay in memory would be downloaded
             // again and again.
-            self.fill_cache(cluster, shard, &asked, false, until).await?;
+            self.fill_cache(cluster, shard, &asked, None, until).await?;
         }
         Ok(())
     }
+}
+
+fn fail_without(_: &KeptFile, unread: Unread) -> Result<(), Problem> {
+    Err(events_unread(&unread.why))
 }
 
 fn too_much(shards: u16, bytes: u64) -> Problem {

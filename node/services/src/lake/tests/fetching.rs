@@ -307,3 +307,23 @@ async fn searches_and_journeys_of_other_nodes_fetch_as_much_as_one_query_each() 
     }
     node.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_journey_that_waits_for_a_file_holds_up_none_that_needs_no_file() {
+    let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
+    let node = with_hanging_file(dir.path(), &store).await;
+    let router = &node.router;
+    let is_answered = async |day: i64, timeout: Duration| {
+        let (budget, deadline) = (RowsBudget::of_answer(), Instant::now() + timeout);
+        let rows = router.local().rows(router, ShardId(0), by_plan(day).into(), &budget, deadline);
+        Box::pin(rows).await.is_ok()
+    };
+    tokio::select! {
+        _ = is_answered(0, PATIENCE) => panic!("it hangs"),
+        () = async {
+            until("its request", async || store.refusals.load(Ordering::Relaxed) > 0).await;
+            assert!(is_answered(2, PATIENCE / 4).await);
+        } => {}
+    }
+    router.shutdown().await;
+}

@@ -9,14 +9,13 @@ use tallymesh_protocol::query::journeys::{FoundRows, ShardRowsQuery};
 use tallymesh_storage::journeys::{GatherStopped, Gathering, KnownRows};
 use tallymesh_storage::raw::PinnedRaw;
 use tallymesh_storage::shard::Openers;
-use tallymesh_storage::windows::{KeptFile, Remaining};
+use tallymesh_storage::windows::Remaining;
 use tokio::sync::OwnedMutexGuard;
 
 use super::RowsBudget;
 use super::row_cache::CachedRows;
 use crate::local::LocalShards;
 use crate::local::history::rounds::Scan;
-use crate::local::history::{Unread, events_unread};
 
 /// Adds rows to the cache. They stay there if the query fails, so the next attempt reads less.
 pub(super) struct CacheScan {
@@ -59,10 +58,6 @@ impl Scan for CacheScan {
 
     fn remaining(&self) -> &Remaining {
         &self.remaining
-    }
-
-    fn do_without(&mut self, _: &KeptFile, unread: Unread) -> Result<(), Problem> {
-        Err(events_unread(&unread.why))
     }
 }
 
@@ -118,9 +113,5 @@ impl Scan for GatherScan {
 
     fn remaining(&self) -> &Remaining {
         self.gathering.remaining()
-    }
-
-    fn do_without(&mut self, _: &KeptFile, unread: Unread) -> Result<(), Problem> {
-        Err(events_unread(&unread.why))
     }
 }
