@@ -55,7 +55,7 @@ use disk_budget::DiskBudget;
 pub(crate) use disk_budget::unshared_bytes;
 use maintenance::Maintenance;
 pub use store::StoreListing;
-use store::{Access, Classes, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
+use store::{Access, Classes, JobRoom, Presence, Refusals, Store, StorePeers, StoreUsers, Sweeps};
 pub(crate) use store::{FeedError, Feeder, InOrder, Unopened};
 
 /// How often to check whether there is work.
@@ -75,6 +75,7 @@ pub struct History {
     /// Names of the files that were opened beside the shards, and may still be open.
     opened_here: Arc<Mutex<BTreeSet<String>>>,
     store: Option<Store>,
+    job_room: JobRoom,
     access: Access,
     peers: StorePeers,
     presence: Presence,
@@ -131,6 +132,7 @@ impl History {
             tiering: Mutex::new(Tiering::new(store.is_some(), cores)),
             move_locks: (0..shards).map(|_| AsyncMutex::default()).collect(),
             store,
+            job_room: JobRoom::default(),
             access: Access::default(),
             peers: StorePeers::default(),
             presence: Presence::default(),

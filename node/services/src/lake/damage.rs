@@ -61,6 +61,9 @@ impl History {
         others: &dyn OtherCopies,
         kept: &KeptFile,
     ) -> Result<Bytes, String> {
+        // Only a change of the storage class needs a download.
+        let _room =
+            if kept.is_stored() { Some(self.job_room.hold(&kept.file).await) } else { None };
         self.verified(others, kept, true).await
     }
 

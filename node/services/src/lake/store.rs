@@ -35,6 +35,7 @@ pub use client::Store;
 pub(super) use failures::Failures;
 pub(super) use peers::StorePeers;
 pub(super) use presence::Presence;
+pub(super) use read_ahead::JobRoom;
 pub(crate) use read_ahead::{FeedError, Feeder, InOrder, Unopened};
 pub(super) use refusals::Refusals;
 pub(super) use sweeps::Sweeps;

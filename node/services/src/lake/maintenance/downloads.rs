@@ -106,7 +106,10 @@ impl History {
             contents.extend(self.content(kept).await.map(|bytes| (kept.file.name.clone(), bytes)));
         }
         for kept in files.iter().filter(|kept| kept.is_stored()) {
-            let (error, is_outage) = match self.stored_content(kept).await {
+            let room = self.job_room.hold(&kept.file).await;
+            let content = self.stored_content(kept).await;
+            drop(room);
+            let (error, is_outage) = match content {
                 Ok(Ok(content)) => {
                     contents.insert(kept.file.name.clone(), content);
                     continue;

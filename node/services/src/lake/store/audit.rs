@@ -183,7 +183,10 @@ impl History {
         router: &ShardRouter,
         file: &HistoryFile,
     ) -> Result<Option<Difference>, String> {
-        let Err(what) = store.check(file).await? else {
+        let room = self.job_room.hold(file).await;
+        let checked = store.check(file).await?;
+        drop(room);
+        let Err(what) = checked else {
             self.suspects.remove(&file.name);
             return Ok(None);
         };

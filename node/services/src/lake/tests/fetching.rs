@@ -5,8 +5,8 @@ mod followers;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::query::journeys::ShardRowsQuery;
@@ -325,5 +325,27 @@ async fn a_journey_that_waits_for_a_file_holds_up_none_that_needs_no_file() {
             assert!(is_answered(2, PATIENCE / 4).await);
         } => {}
     }
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_waits_while_others_download_as_much_as_one_may_but_a_query_does_not() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(dir.path()).await;
+    let (router, history) = (&node.router, &node.history);
+    node.store_events(0..1).await;
+    let kept = node.look(ShardId(0), |state| state.kept_files().next().cloned()).await;
+    let kept = kept.expect("a file");
+    // Otherwise it would be read in place.
+    let path = dir.path().join(router.cluster_id()).join(&kept.file.name);
+    std::fs::remove_file(path).expect("removes");
+
+    let large = HistoryFile { bytes: 1 << 30, ..file("") };
+    let of_others = join_all((0..3).map(|_| history.job_room.hold(&large))).await;
+    let mut files = history.events_in_order(router, vec![kept.clone()]);
+    assert!(tokio::time::timeout(Duration::from_millis(200), files.next()).await.is_err());
+    assert!(history.fetch_raw(router, &kept).await.is_err());
+    drop(of_others);
+    assert!(files.next().await.is_some());
     router.shutdown().await;
 }
