@@ -297,8 +297,9 @@ async fn searches_and_journeys_of_other_nodes_fetch_as_much_as_one_query_each() 
     let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::<CountingStore>::default());
     let node = with_hanging_file(dir.path(), &store).await;
     let requests = || store.refusals.load(Ordering::Relaxed);
+    let many = join_all((0..40).map(|_| search_and_follow(&node.router, PATIENCE)));
     tokio::select! {
-        _ = join_all((0..40).map(|_| search_and_follow(&node.router, PATIENCE))) => panic!("they hang"),
+        _ = many => panic!("they hang"),
         () = async {
             until("both rooms are full", async || requests() >= 2 * 32).await;
             search_and_follow(&node.router, Duration::from_millis(200)).await;
