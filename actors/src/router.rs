@@ -55,6 +55,7 @@ struct Inner {
     cluster: Option<Cluster>,
     /// This node's replica of the metadata group.
     meta: MetaGroup,
+    top_files: Option<lifecycle::deleted_files::TopFiles>,
     agreed: AgreedCache,
     /// On a single node: locked while new settings are applied to its shards.
     settings_lock: tokio::sync::Mutex<()>,
@@ -72,6 +73,7 @@ impl Drop for Inner {
     /// waiting for them.
     fn drop(&mut self) {
         self.local.stop();
+        self.local.guards().inspect(|guards| guards.close());
     }
 }
 

@@ -3,6 +3,7 @@
 //! that loses, tears or zeroes unsynced writes in a power cut.
 
 pub mod dir_lock;
+pub mod guards;
 mod real;
 mod sim;
 pub mod space;
@@ -97,6 +98,10 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Free and total bytes of the file system that has `path`. Fails if it reports no size.
     fn space(&self, path: &Path) -> io::Result<Space>;
+    /// Whether these are the files of the machine, which other programs can delete.
+    fn is_real(&self) -> bool {
+        false
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,7 +210,7 @@ pub(crate) fn temporary_name(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-fn aligned_copy(bytes: &[u8]) -> Bytes {
+pub(crate) fn aligned_copy(bytes: &[u8]) -> Bytes {
     let mut copy = AlignedVec::<READ_ALIGN>::with_capacity(bytes.len());
     copy.extend_from_slice(bytes);
     Bytes::from_owner(copy)

@@ -39,5 +39,5 @@ pub mod shard;
 pub mod wal;
 pub mod windows;
 
-pub use disk::{dir_lock, space};
+pub use disk::{dir_lock, guards, space};
 pub use error::{Obstacle, StorageError};

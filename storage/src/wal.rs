@@ -37,12 +37,16 @@
 //! **If the disk is full, or a file cannot be opened now**, the writer's thread keeps trying
 //! ([`Wal::obstacle`]). Requests stay pending meanwhile.
 //!
+//! **If another program deletes segments**, they are written again ([`Wal::guard_with`]). If that
+//! is not possible for the open one, it is a failed write.
+//!
 //! **Any other failed write is final, and so is every failed sync.** Every pending and later
 //! request fails, and nothing is retried, because data that is readable after a failed sync may not
 //! be on the disk. For the same reason the last segment is rewritten at the next startup, unless a
 //! checkpoint covers it.
 
 mod format;
+mod guarded;
 mod obstacles;
 mod on_disk;
 mod recover;
@@ -62,7 +66,9 @@ use bytes::Bytes;
 
 use crate::clock::Clock;
 use crate::disk::Disk;
+use crate::guards::Guards;
 use crate::{Obstacle, StorageError};
+use guarded::GuardedSegments;
 use shared::Shared;
 use shared::request::Op;
 
@@ -188,6 +194,20 @@ impl Wal {
             )));
         }
         recover::open(disk, clock, dir, options)
+    }
+
+    /// Has the segments guarded from the next request on, or after a second without one.
+    pub fn guard_with(&self, guards: &Arc<Guards>) {
+        let (disk, dir, _) = self.shared.place();
+        if let Some(guarded) = guards.of_dir(&dir) {
+            self.shared.guarded.get_or_init(|| GuardedSegments::new(disk, dir, guarded));
+        }
+    }
+
+    /// Writes the segments again that another program has deleted, except the one that the writer
+    /// appends to. What stays missing is in [`Guards::warnings`]. This call blocks.
+    pub fn put_back_deleted(&self) {
+        self.shared.guarded.get().inspect(|guarded| guarded.put_back_closed());
     }
 
     /// Whether any of the `names` in a directory is that of a segment.

@@ -30,6 +30,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
+use tallymesh_storage::guards::Guards;
 use tallymesh_storage::wal::{Wal, WalStats};
 use tallymesh_supervision::Supervisor;
 use tokio::sync::Semaphore;
@@ -100,6 +101,7 @@ pub struct LocalShards {
 struct Inner {
     options: LocalOptions,
     log: Wal,
+    guards: Option<Arc<Guards>>,
     replicas: Replicas,
     log_space: LogSpaceLimiter,
     /// Set when shutdown begins. From then on appends are refused.
@@ -132,6 +134,8 @@ impl LocalShards {
     ) -> Result<(Self, LogWriter), StorageError> {
         let writer = open::open_log(&options, supervisor)?;
         let (log, replicas) = (writer.wal.clone(), Replicas::new(options.shards));
+        let guards = Guards::new(options.disk.clone(), options.clock.clone(), &options.data_dir);
+        guards.iter().for_each(|guards| log.guard_with(guards));
         let log_space = LogSpaceLimiter::new(log.clone(), options.log_bytes_max);
         maintenance::start(
             replicas.clone(),
@@ -143,6 +147,7 @@ impl LocalShards {
         let query_threads = std::thread::available_parallelism().map_or(2, usize::from);
         let inner = Inner {
             log,
+            guards,
             replicas,
             log_space,
             closing: AtomicBool::new(false),
@@ -170,6 +175,11 @@ impl LocalShards {
     /// The log that all shards of this node share.
     pub fn log(&self) -> &Wal {
         &self.inner.log
+    }
+
+    /// What keeps deleted files of the data directory from being lost. `None` on a simulated disk.
+    pub fn guards(&self) -> Option<&Arc<Guards>> {
+        self.inner.guards.as_ref()
     }
 
     /// Returns the semaphore that limits how many threads work on queries at the same time.

@@ -2,6 +2,7 @@
 //! connection counts as an open file.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tallymesh_storage::guards::guards_max;
 
 use crate::Config;
 use crate::limits::{FILES_RESERVED, POSTGRES_CONNECTIONS_MAX};
@@ -22,7 +23,8 @@ pub fn connections_that_fit() -> usize {
 fn beside_files(limit: u64) -> usize {
     // If the limit is very low, connections get only half of it: a node that cannot open files
     // cannot write.
-    usize::try_from(limit.saturating_sub(FILES_RESERVED).max(limit / 2)).unwrap_or(usize::MAX)
+    let left = limit.saturating_sub(FILES_RESERVED + guards_max(limit));
+    usize::try_from(left.max(limit / 2)).unwrap_or(usize::MAX)
 }
 
 /// How many connections each port accepts at once. It is 0 for a port that is off.
@@ -77,7 +79,7 @@ mod tests {
             [limits.http, limits.kafka, limits.postgres]
         };
         assert_eq!(within(u64::MAX, [12_000, 1_000, 200]), [12_000, 1_000, 200]);
-        assert_eq!(within(4_096, [12_000, 1_000, 200]), [1_872, 1_000, 200]);
+        assert_eq!(within(4_096, [12_000, 1_000, 200]), [1_360, 1_000, 200]);
         assert_eq!(within(1_024, [12_000, 1_000, 0]), [256, 256, 0]);
         assert_eq!(within(1_024, [12_000, 0, 0]), [512, 0, 0]);
         assert_eq!(within(0, [10, 10, 0]), [1, 1, 0]);

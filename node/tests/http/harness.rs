@@ -440,6 +440,9 @@ impl Disk for TightDisk {
         }
         Ok(Space { free_bytes: self.free_bytes.load(Ordering::Relaxed), total_bytes: 1 << 40 })
     }
+    fn is_real(&self) -> bool {
+        true
+    }
 }
 
 /// Name of a folder that a [`TightDisk`] reports as being on another, far larger disk.

@@ -302,6 +302,10 @@ impl Disk for RealDisk {
             total_bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
         })
     }
+
+    fn is_real(&self) -> bool {
+        true
+    }
 }
 
 impl ReadAt for File {
@@ -370,7 +374,7 @@ impl DiskFile for RealFile {
     }
 }
 
-fn copy(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
+pub(super) fn copy(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
     let mut bytes = AlignedVec::<READ_ALIGN>::with_capacity(len);
     bytes.resize(len, 0);
     FileExt::read_exact_at(file, &mut bytes, offset)?;

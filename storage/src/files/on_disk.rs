@@ -1,6 +1,8 @@
 //! The directory of one shard: its immutable files, and the one manifest that says which of them
 //! are current.
 
+mod put_back;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,9 +12,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::on_demand::{DELETED_FILES_MAX, Handles};
-use super::{FileRef, ImmutableFiles, OnDemandFile, TEMPORARY};
+use super::{FileRef, ImmutableFiles, OnDemandFile};
 use crate::disk::{Disk, DiskFile, PARTS_MAPPED_BYTES_ABOVE, ReadAt, unless_missing};
 use crate::{StorageError, fail_point};
+use put_back::Guarded;
 
 const MANIFEST: &str = "snapshot";
 const MANIFEST_TEMPORARY: &str = "snapshot.tmp";
@@ -30,6 +33,7 @@ pub(super) struct Shared {
     next: AtomicU64,
     pub(super) committed: Mutex<Committed>,
     pub(super) handles: Handles,
+    guarded: Guarded,
 }
 
 #[derive(Default)]
@@ -111,6 +115,7 @@ impl ShardFiles {
             next: AtomicU64::new(next),
             committed: Mutex::default(),
             handles: Handles::default(),
+            guarded: Guarded::default(),
         };
         Ok(Self { disk, dir: dir.into(), shared: Arc::new(shared) })
     }
@@ -214,38 +219,9 @@ impl ShardFiles {
         ShardWriter { files: self.clone(), written: Vec::new() }
     }
 
-    /// Whether the durable manifest names a file that is missing, damaged or unreadable.
-    pub fn lacks(&self, file: &FileRef) -> bool {
-        // In this order, because a snapshot may delete it meanwhile.
-        self.read(file).is_err() && self.shared.committed.lock().live.contains(&file.name)
-    }
-
-    /// Replaces a file by an intact copy. Readers of the old one keep what they have mapped.
-    /// Returns `false` if no snapshot needs it any more.
-    ///
-    /// # Errors
-    /// I/O errors. [`StorageError::Invalid`] if that is not its content.
-    pub fn put_back(&self, file: &FileRef, content: &[u8]) -> Result<bool, StorageError> {
-        let name = &file.name;
-        if !file.matches(content) {
-            return Err(StorageError::Invalid(format!("that is no intact copy of {name}")));
-        }
-        let temporary = self.new_name(&format!("{TEMPORARY}copy"))?;
-        self.write_synced(&temporary, content)?;
-        let (committed, path) = (self.shared.committed.lock(), self.dir.join(name));
-        let rename = || self.disk.rename(&self.dir.join(&temporary), &path);
-        let renamed = committed.live.contains(name).then(rename).transpose();
-        drop(committed);
-        if let Ok(Some(())) = renamed {
-            return self.sync_dir().map(|()| true);
-        }
-        // Best effort: leftover files are deleted at the next startup.
-        let _ = self.remove(&temporary);
-        renamed.map(|_| false).map_err(|e| StorageError::io("replace", path, e))
-    }
-
     pub(super) fn remove(&self, name: &str) -> Result<(), StorageError> {
         self.shared.handles.before_deletion(name, DELETED_FILES_MAX);
+        self.unguard(name);
         let path = self.dir.join(name);
         let removed = unless_missing(self.disk.remove(&path));
         removed.map(drop).map_err(|e| StorageError::io("remove", path, e))
@@ -300,7 +276,7 @@ impl ImmutableFiles for ShardFiles {
     fn write(&mut self, kind: &str, bytes: &[u8]) -> Result<FileRef, StorageError> {
         let name = self.new_name(kind)?;
         self.write_synced(&name, bytes)?;
-        Ok(FileRef { name, bytes: bytes.len() as u64, crc32: crc32fast::hash(bytes) })
+        self.guard(FileRef { name, bytes: bytes.len() as u64, crc32: crc32fast::hash(bytes) })
     }
 
     fn write_cold(
@@ -322,7 +298,7 @@ impl ImmutableFiles for ShardFiles {
             }
             written => self.synced(&name, written)?,
         }
-        Ok(FileRef { name, bytes, crc32: crc32.finalize() })
+        self.guard(FileRef { name, bytes, crc32: crc32.finalize() })
     }
 
     fn read(&self, file: &FileRef) -> Result<Bytes, StorageError> {
@@ -446,7 +422,8 @@ impl ShardFiles {
         writer: &mut ShardWriter,
     ) -> Result<(), StorageError> {
         self.sync_dir().inspect_err(|error| {
-            if error.obstacle().is_none() {
+            // No sync has begun if the directory is missing.
+            if error.obstacle().is_none() && !error.is_damage() {
                 committed.poisoned = Some(error.to_string());
             }
         })?;
@@ -462,12 +439,18 @@ impl ShardFiles {
         // From here on a power cut may leave either manifest, so the files of both must stay
         // whatever happens.
         let new_files = std::mem::take(&mut writer.written);
-        self.disk
-            .rename(&temporary, &self.manifest_path())
-            .map_err(|e| StorageError::io("rename", &temporary, e))
+        let renamed = self.disk.rename(&temporary, &self.manifest_path());
+        let renamed = renamed.map_err(|e| StorageError::io("rename", &temporary, e));
+        if renamed.as_ref().is_err_and(StorageError::is_damage) {
+            // Another program has deleted it, so nothing has changed.
+            writer.written = new_files;
+            return renamed;
+        }
+        renamed
             .and_then(|()| self.sync_dir())
             .inspect_err(|e| committed.poisoned = Some(e.to_string()))?;
         writer.written = new_files;
+        self.guard_manifest(manifest);
         Ok(())
     }
 }

@@ -276,6 +276,8 @@ impl ShardState {
         let (manifest, meta) = Manifest::read(files, &bytes)?;
         let state = Self::load(&manifest, files, options)?;
         files.adopt(Some(manifest.applied_index), manifest.live())?;
+        files.guard_manifest(&bytes);
+        files.guard_loaded(manifest.files());
         Ok(Some((state, meta.to_vec())))
     }
 
@@ -329,7 +331,10 @@ impl ShardState {
         let (decoded, meta) = Manifest::read(files, manifest)?;
         let state = Self::load(&decoded, files, options)?;
         match files.writer().commit(decoded.applied_index, manifest, decoded.live())? {
-            Commit::Durable => Ok((state, meta.to_vec())),
+            Commit::Durable => {
+                files.guard_loaded(decoded.files());
+                Ok((state, meta.to_vec()))
+            }
             Commit::Superseded { by } => Err(StorageError::Invalid(format!(
                 "snapshot {} comes after {by} was installed",
                 decoded.applied_index

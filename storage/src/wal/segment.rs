@@ -90,20 +90,15 @@ pub(super) fn checkpoint_head(offset: u32) -> RecordHead {
     RecordHead { kind: Kind::Checkpoint, group: NO_GROUP, index: 0, synced: offset, sequence: 0 }
 }
 
-/// Reads and checks the entry at a place. Its body is 16-aligned.
-pub(super) fn read_entry(
-    disk: &dyn Disk,
-    dir: &Path,
+/// Checks the entry that was read from a place. Its body is aligned like `bytes`.
+pub(super) fn parse_entry(
+    bytes: &Bytes,
+    path: &Path,
     place: Place,
-    len: u32,
     index: u64,
 ) -> Result<LogEntry, StorageError> {
-    let path = path(dir, place.segment);
-    let bytes = disk
-        .read_at(&path, u64::from(place.offset), len as usize)
-        .map_err(|e| StorageError::io("read", &path, e))?;
-    let damaged = |detail: &str| StorageError::damaged(&path, u64::from(place.offset), detail);
-    let record = format::parse(&bytes, place).map_err(|bad| damaged(bad.detail))?;
+    let damaged = |detail: &str| StorageError::damaged(path, u64::from(place.offset), detail);
+    let record = format::parse(bytes, place).map_err(|bad| damaged(bad.detail))?;
     if record.head.kind != Kind::Append || record.head.index != index {
         return Err(damaged("another record is in the place of this entry"));
     }

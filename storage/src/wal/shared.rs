@@ -6,15 +6,17 @@ pub(super) mod index;
 pub(super) mod request;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
 use super::format::{NO_GROUP, Place};
+use super::guarded::GuardedSegments;
 use super::obstacles::CurrentObstacle;
 use super::stats::{GroupStats, Pin, Spans, WalStats};
 use super::{CARRY_BYTES_MAX, Done, GroupState, LogEntry, WalOptions, segment};
@@ -64,6 +66,8 @@ pub(super) struct Shared {
     at_work_since: AtomicU64,
     /// See [`super::Wal::obstacle`].
     pub obstacle: Arc<CurrentObstacle>,
+    /// See [`super::Wal::guard_with`].
+    pub guarded: OnceLock<GuardedSegments>,
     work: Condvar,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -150,6 +154,7 @@ impl Shared {
             held_bytes: AtomicU64::new(0),
             at_work_since: AtomicU64::new(0),
             obstacle: Arc::default(),
+            guarded: OnceLock::new(),
             work: Condvar::new(),
             disk,
             dir,
@@ -491,7 +496,15 @@ impl Shared {
         match (slot.kept, slot.place) {
             (Some((meta, body)), _) => Ok(LogEntry { index, meta, body }),
             (None, Some(place)) => {
-                segment::read_entry(self.disk.as_ref(), &self.dir, place, slot.len, index)
+                let path = segment::path(&self.dir, place.segment);
+                let (offset, len) = (u64::from(place.offset), slot.len as usize);
+                let bytes = self.disk.read_at(&path, offset, len).or_else(|error| {
+                    let guarded =
+                        self.guarded.get().filter(|_| error.kind() == ErrorKind::NotFound);
+                    guarded.and_then(|of| of.read_at(place.segment, offset, len).ok()).ok_or(error)
+                });
+                let bytes = bytes.map_err(|e| StorageError::io("read", &path, e))?;
+                segment::parse_entry(&bytes, &path, place, index)
             }
             (None, None) => Err(StorageError::Invalid(format!(
                 "entry {index} is neither in memory nor on disk"

@@ -1,6 +1,7 @@
 //! Writes all queued requests, syncs once, and then calls their callbacks. The writer is
 //! synchronous and has no thread of its own, so that a simulation can run it step by step.
 
+mod put_back;
 pub(super) mod runner;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +18,7 @@ use super::shared::{Placed, Shared, Work, Written};
 use super::stats::Spans;
 use super::{LogEntry, MARK_AFTER_IDLE, SEGMENT_AGE_MAX, WalOptions};
 use crate::clock::Clock;
-use crate::disk::{DIRECT_ALIGN, Disk};
+use crate::disk::{DIRECT_ALIGN, Disk, unless_missing};
 use crate::{StorageError, fail_point};
 
 /// Minimum free disk space for writing a sync mark or closing an old segment, in bytes. No caller
@@ -55,6 +56,8 @@ pub struct WalWriter {
     closed: VecDeque<ClosedSegment>,
     number: u64,
     open: OpenSegment,
+    /// When it was last looked for, by the monotonic clock. `None` until the segments are guarded.
+    checked_at: Option<Duration>,
     /// When the open segment was created, by the monotonic clock.
     opened_at: Duration,
     /// End of the open segment, including the buffer that is not written yet.
@@ -110,6 +113,7 @@ impl WalWriter {
             closed,
             number,
             open,
+            checked_at: None,
             end,
             synced: end,
             ahead: end,
@@ -136,6 +140,7 @@ impl WalWriter {
         }
         let now = self.clock.monotonic();
         self.shared.begin_work(now);
+        self.check_segments(now);
         let rolled = if self.is_too_old(now) { self.roll() } else { Ok(()) };
         match rolled.and_then(|()| self.write(&batch)) {
             Ok(written) => {
@@ -172,13 +177,15 @@ impl WalWriter {
     pub(super) fn rest(&mut self) {
         self.mark();
         let now = self.clock.monotonic();
-        if !self.has_failed && self.is_too_old(now) {
-            self.shared.begin_work(now);
-            if let Err(error) = self.roll().and_then(|()| self.remove_dead()) {
-                self.fail(&error, Vec::new());
-            }
-            self.shared.end_work();
+        self.shared.begin_work(now);
+        self.check_segments(now);
+        if !self.has_failed
+            && self.is_too_old(now)
+            && let Err(error) = self.roll().and_then(|()| self.remove_dead())
+        {
+            self.fail(&error, Vec::new());
         }
+        self.shared.end_work();
     }
 
     /// Writes a final checkpoint that marks the log as synced. Nothing may be written after it.
@@ -186,6 +193,7 @@ impl WalWriter {
         if self.has_failed {
             return;
         }
+        self.check_open_segment();
         if self.ahead > self.end
             && let Err(error) = self.cut_ahead()
         {
@@ -394,6 +402,7 @@ impl WalWriter {
         self.number += 1;
         (self.end, self.synced, self.ahead, self.start) = (open.len, open.len, open.len, open.len);
         (self.open, self.opened_at) = (open, self.clock.monotonic());
+        self.shared.guarded.get().inspect(|guarded| guarded.add(self.number));
         self.is_marked = true;
         self.may_remove = true;
         Ok(())
@@ -459,11 +468,7 @@ impl WalWriter {
         fail_point!(FailedSyncTriedAgain => synced = synced.or_else(|_| self.open.file.sync()));
         synced.map_err(|e| StorageError::io("sync", segment::path(&self.dir, self.number), e))?;
         if self.open.file.is_deleted() {
-            return Err(StorageError::Invalid(format!(
-                "{} was deleted or replaced while this node was writing to it; see \
-                 ops/damaged-files.md before you stop the node",
-                segment::path(&self.dir, self.number).display()
-            )));
+            self.put_back_open_segment()?;
         }
         self.shared.record_sync(self.clock.monotonic().saturating_sub(before));
         self.synced = self.end;
@@ -516,8 +521,9 @@ impl WalWriter {
             }
             for segment in self.closed.drain(..dead) {
                 let path = segment::path(&self.dir, segment.number);
+                self.shared.guarded.get().inspect(|guarded| guarded.forget(segment.number));
                 self.waiter
-                    .retry(&path, || self.disk.remove(&path))
+                    .retry(&path, || unless_missing(self.disk.remove(&path)))
                     .map_err(|e| StorageError::io("remove", &path, e))?;
                 self.waiter
                     .retry(&self.dir, || self.disk.sync_dir(&self.dir))

@@ -23,6 +23,7 @@ use tallymesh_replica::raft::{
 };
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_storage::disk::Disk;
+use tallymesh_storage::guards::GuardedDir;
 use tallymesh_storage::wal::Wal;
 use tokio::sync::watch;
 
@@ -319,6 +320,14 @@ impl MetaGroup {
 
     pub fn state(&self) -> Arc<MetaState> {
         self.machine.state()
+    }
+
+    /// Writes the snapshot again if another program has deleted it.
+    ///
+    /// # Errors
+    /// Its path, and why it stays missing.
+    pub async fn put_back(&self, dir: Arc<GuardedDir>) -> Result<(), (PathBuf, std::io::Error)> {
+        self.machine.put_back(dir).await
     }
 
     /// Warns before the metadata outgrows the one message in which other nodes receive it. Its

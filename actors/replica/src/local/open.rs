@@ -238,6 +238,9 @@ impl LocalShards {
             error.to_string()
         };
         let files = self.open_files(id, run).await.map_err(failed)?;
+        if let Some(guards) = self.guards() {
+            files.guard_with(guards);
+        }
         let purged = self.inner.log.state(id.0).map_err(|e| e.to_string())?.purged;
         let (durable, durable_index) = DurableIndex::new(None);
         let open = OpenState {

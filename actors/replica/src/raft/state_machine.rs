@@ -25,6 +25,9 @@ use crate::append::AppendError;
 use crate::replicator::Committed;
 pub use snapshots::{AllRead, Deferral, ShardSnapshot, SnapshotGauges, Snapshots};
 
+/// Maximum number of attempts at a snapshot whose files another program deletes.
+const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
+
 /// A shard's state, with its position in the log.
 pub struct AppliedState {
     pub state: ShardState,
@@ -192,6 +195,20 @@ impl StateMachine {
         ))
     }
 
+    /// Builds again if another program had just deleted the directory or one of its files.
+    async fn build_despite_deletions(&self) -> Result<Snapshot<ShardRaft>, StorageError> {
+        for _ in 1..SNAPSHOT_ATTEMPTS_MAX {
+            let before = self.snapshots.files.put_back_count();
+            let built = self.build().await;
+            if !built.as_ref().is_err_and(StorageError::is_damage)
+                || self.snapshots.put_back_deleted().await == before
+            {
+                return built;
+            }
+        }
+        self.build().await
+    }
+
     async fn install(
         &self,
         meta: &SnapshotMeta<u64, Peer>,
@@ -300,7 +317,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
 
 impl RaftSnapshotBuilder<ShardRaft> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<ShardRaft>, RaftStorageError> {
-        let built = self.build().await;
+        let built = self.build_despite_deletions().await;
         if let Err(error) = &built
             && let Some(obstacle) = error.obstacle()
             && !self.snapshots.files.is_poisoned()

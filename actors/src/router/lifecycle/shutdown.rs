@@ -6,6 +6,7 @@ use futures::future::{BoxFuture, join, join_all};
 use tallymesh_replica::local::SHARDS;
 use tokio::time::Instant;
 
+use super::deleted_files::{DELETED_FILES, put_back_log};
 use crate::router::ShardRouter;
 
 /// Time limit for transferring leadership, including retries. If this node still leads a group
@@ -66,6 +67,7 @@ impl ShardRouter {
             let services = &self.inner.services;
             services.queries.shutdown().await;
             services.supervisor.stop_actor(SHARDS).await;
+            services.supervisor.stop_actor(DELETED_FILES).await;
             if let Some(cluster) = self.cluster() {
                 // Stop the actors first, so that they open no more replicas.
                 cluster.stop_actors().await;
@@ -75,8 +77,13 @@ impl ShardRouter {
                 Some(cluster) => cluster.shutdown().await,
                 None => self.inner.meta.shutdown().await,
             }
+            if let Some(top_files) = &self.inner.top_files {
+                top_files.put_back(self.local(), &self.inner.meta).await;
+            }
             // This also stops the log's writer, which everything else has used until now.
             services.supervisor.end().await;
+            put_back_log(self.local()).await;
+            self.local().guards().inspect(|guards| guards.close());
         })
     }
 }

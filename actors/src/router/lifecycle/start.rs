@@ -31,6 +31,7 @@ use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_supervision::Supervisor;
 use tokio::sync::watch;
 
+use super::deleted_files::{self, TopFiles};
 use super::restarts;
 use crate::router::agreed::AgreedCache;
 use crate::router::append::RequestNumbers;
@@ -99,6 +100,7 @@ impl Opened {
         let Self { options, log, local, services, lock } = self;
         let inner = Arc::new(Inner {
             cluster_id,
+            top_files: TopFiles::read(&local),
             local,
             services,
             cluster,
@@ -112,6 +114,7 @@ impl Opened {
             owned: tokio::sync::Mutex::new(Some(Owned { _log: log, _lock: lock })),
         });
         restarts::start(&inner);
+        deleted_files::start(&inner);
         hot::start(&inner);
         journeys::start(&inner);
         parcels::start(&inner);

@@ -200,6 +200,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
     let audit = super::audit::trouble(app).filter(|(_, concerns_answers)| !concerns_answers);
     recent_losses(app)
         .into_iter()
+        .chain(app.router.local().guards().into_iter().flat_map(|guards| guards.warnings()))
         .chain(clock_is_off(app))
         .chain(app.router.local().log_time_warning(&*app.router.clock()))
         .chain(app.router.local().full_log_warning())

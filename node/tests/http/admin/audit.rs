@@ -114,7 +114,8 @@ async fn audits_begin_by_schedule() {
 async fn a_stopped_shard_makes_an_audit_incomplete() {
     let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
     node.post_ndjson(lines(0..70)).await;
-    // It stops when it cannot write the snapshot for a backup.
+    // It stops when it cannot write the snapshot for a backup, nor make its directory again.
+    node.node().app().router.local().guards().expect("its disk is real").close();
     let [dir, away] = ["data/shards/0", "away"].map(|name| node.dir().join(name));
     std::fs::rename(&dir, &away).expect("moves");
     assert!(

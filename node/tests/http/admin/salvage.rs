@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::time::rfc3339;
 
 use super::audit::damage_log;
 use crate::http::harness::{TestNode, in_time, lines};
@@ -112,7 +113,7 @@ async fn damaged_raw_events_and_a_damaged_snapshot_are_only_given_up_on_request(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_log_acknowledges_nothing_and_can_be_put_back() {
+async fn a_replaced_log_acknowledges_nothing_and_can_be_put_back() {
     let mut node = saved_node().await;
     assert!(node.post_ndjson(lines(70..80)).await.is_ok());
     let log = node.dir().join("data/log").canonicalize().expect("exists");
@@ -121,7 +122,8 @@ async fn a_deleted_log_acknowledges_nothing_and_can_be_put_back() {
     let mut open = std::fs::read_dir("/proc/self/fd").expect("lists").flatten().map(|fd| fd.path());
     let found = open.find_map(|fd| Some((fd.read_link().ok().filter(is_segment)?, fd)));
     let (segment, descriptor) = found.expect("the log is open");
-    std::fs::remove_file(&segment).expect("deletes");
+    let other = node.dir().join("other");
+    std::fs::write(&other, "").and_then(|()| std::fs::rename(other, &segment)).expect("replaces");
     let sent = node.post_ndjson(lines(80..90)).await;
     assert!(sent.status >= 500, "{sent:?}");
     until(&node, "/health", "was deleted or replaced").await;
@@ -130,6 +132,50 @@ async fn a_deleted_log_acknowledges_nothing_and_can_be_put_back() {
     std::fs::copy(descriptor, segment).expect("is still open");
     node.restart_with(|_| {}).await;
     assert!(node.post_ndjson(lines(80..90)).await.is_ok());
-    let counted = node.get("/v1/query?metric=*&range=1h&agg=events").await.body;
-    assert_eq!(counted["data"][0]["values"]["events"], 90, "{counted}");
+    assert_eq!(counts(&node).await, [90, 90]);
+}
+
+/// The number of events by the windows, and by the raw events.
+async fn counts(node: &TestNode) -> [Value; 2] {
+    let count = async |more: &str| {
+        let mut got = node.get(&format!("/v1/query?metric=*&range=1h&agg=events{more}")).await.body;
+        assert_eq!(got["receipt"]["complete"], true, "{got}");
+        got["data"][0]["values"]["events"].take()
+    };
+    let soon = rfc3339(node.node().app().now_ms() + 60_000);
+    [count("").await, count(&format!("&as_of={soon}")).await]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_directory_that_is_deleted_under_a_running_node_loses_nothing() {
+    let mut node = saved_node().await;
+    // Files that were loaded are guarded like those that were written, after the first check.
+    node.restart_with(|_| {}).await;
+    let shards = node.node().app().router.local().running();
+    shards[0].parts.snapshots.put_back_deleted().await;
+    drop(shards);
+    let data = node.dir().join("data");
+    let identity = || ["cluster.json", "node.json"].map(|name| std::fs::read(data.join(name)).ok());
+    let before = identity();
+    // The node may be writing a file again already, and then a directory is not empty.
+    let delete = |path: PathBuf| drop(std::fs::remove_dir_all(path));
+
+    assert!(node.post_ndjson(lines(70..80)).await.is_ok());
+    delete(data.join("shards"));
+    node.save().await;
+    delete(data.clone());
+    assert!(node.post_ndjson(lines(80..90)).await.is_ok());
+    until(&node, "/health", "another program has deleted").await;
+    let is_back = || ["metadata.json", "shards/0/snapshot"].iter().all(|of| data.join(of).exists());
+    in_time("the files", async {
+        while !is_back() {
+            node.get("/live").await;
+        }
+    })
+    .await;
+    delete(data.clone());
+    node.restart_with(|_| {}).await;
+    assert_eq!(identity(), before);
+    assert_eq!(node.post_ndjson(lines(0..100)).await.counts(), (200, 10, 90, 0));
+    assert_eq!(counts(&node).await, [100, 100]);
 }

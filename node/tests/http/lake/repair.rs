@@ -194,7 +194,10 @@ async fn the_latest_raw_events_come_back_from_the_running_node_or_a_backup() {
         node.restart_with(|_| {}).await;
         assert_eq!(numbers_and_events(node).await, before);
     };
-    own.iter().for_each(|path| std::fs::remove_file(path).expect("deletes"));
+    for path in &own {
+        let other = node.dir().join("other");
+        std::fs::write(&other, "").and_then(|()| std::fs::rename(other, path)).expect("replaces");
+    }
     repairs(&mut node).await;
 
     back_up(&node, json!({"url": backups.path()})).await;
@@ -207,6 +210,37 @@ async fn the_latest_raw_events_come_back_from_the_running_node_or_a_backup() {
         app.tables.history().give_up(&app.router, ShardId(0), &oldest, &*app.backups);
     assert!(Box::pin(for_a_deletion).await.is_err_and(|why| why.contains("a backup has")));
     repairs(&mut node).await;
+}
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_latest_raw_events_come_back_from_a_backup_that_has_them_in_other_files() {
+    let (dir, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    let [older, newer] = ["older", "newer"].map(|name| dir.path().join(name));
+    send(&node, 0, 100).await;
+    node.save().await;
+    let before = numbers_and_events(&node).await;
+    back_up(&node, json!({"url": older})).await;
+    let shard = node.dir().join("data/shards/0");
+    let first = files(&shard).into_iter().find(|path| path.to_string_lossy().contains("/events-"));
+    let first = first.expect("a file");
+    for from in (100..2_000).step_by(100).take_while(|_| first.exists()) {
+        send(&node, from, from + 100).await;
+        node.save().await;
+    }
+    assert!(!first.exists(), "it was merged");
+    back_up(&node, json!({"url": newer})).await;
+
+    let mut restored = at(&node, &dir.path().join("restored"));
+    bring(&node, &older, &restored).await.expect("restores");
+    (restored.backup.url, restored.backup.every) = (newer.display().to_string(), Period::ZERO);
+    flip(&dir.path().join("restored/shards/0"), "/events-");
+    node.restart_with(|config| *config = restored).await;
+    let (code, said) = repair(&node, &["--give-up", "--yes"]).await;
+    assert_eq!(code, 0, "{said}");
+    node.restart_with(|_| {}).await;
+    assert_eq!(numbers_and_events(&node).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

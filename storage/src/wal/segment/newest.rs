@@ -27,6 +27,16 @@ pub(super) fn mark(disk: &dyn Disk, dir: &Path, segment: u64) -> io::Result<()> 
     }
 }
 
+/// Makes a marker if there is none. One that exists is left to the writer.
+pub(in crate::wal) fn mark_unless_marked(
+    disk: &dyn Disk,
+    dir: &Path,
+    segment: u64,
+) -> io::Result<()> {
+    let is_marked = disk.list(dir)?.iter().any(|name| marked(name).is_some());
+    if is_marked { Ok(()) } else { disk.create(&dir.join(format!("{PREFIX}{segment}"))).map(drop) }
+}
+
 /// The path of the newest segment, if the `names` in a directory show that it is missing.
 pub(in crate::wal) fn missing(dir: &Path, names: &[String]) -> Option<PathBuf> {
     let newest = names.iter().filter_map(|name| marked(name)).max()?;

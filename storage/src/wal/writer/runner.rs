@@ -90,6 +90,7 @@ fn run(mut writer: WalWriter) {
         }
     }
     writer.close();
+    writer.shared.guarded.get().inspect(|guarded| guarded.end());
     if writer.open.file.is_deleted() {
         // This is the last copy of its entries. While it is open, an operator can put it back.
         std::mem::forget(writer.open.file);

@@ -1,6 +1,7 @@
 //! The state machine of the metadata group. Its state is small: a snapshot is all of it as JSON, in
 //! one file.
 
+use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use tallymesh_replica::raft::{
 use tallymesh_replica::replicator::Committed;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::disk::{Disk, replace_file};
+use tallymesh_storage::guards::GuardedDir;
 use tallymesh_storage::wal::LogRemains;
 use tokio::sync::watch;
 
@@ -273,6 +275,16 @@ impl MetaMachine {
         *self.current.lock() = Some(snapshot.clone());
         self.durable.send_replace(file.position.last_log_id.map(|id| id.index));
         Ok(snapshot)
+    }
+
+    /// Writes the file again if another program has deleted it.
+    pub(super) async fn put_back(&self, dir: Arc<GuardedDir>) -> Result<(), (PathBuf, io::Error)> {
+        let _guard = self.save_lock.lock().await;
+        let json = self.current.lock().as_ref().map(|current| current.snapshot.manifest.clone());
+        let Some(json) = json else { return Ok(()) };
+        let written = self.blocking.run(move || dir.put_back_small(NAME, &json)).await;
+        let written = written.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+        written.map_err(|error| (self.dir.join(NAME), error))
     }
 
     /// Wakes a log purge that is waiting for a snapshot that will never come. Otherwise shutdown

@@ -304,10 +304,22 @@ impl Snapshots {
         self.durable.send_modify(|_| ());
     }
 
+    /// Writes the files again that another program has deleted. Returns
+    /// [`ShardFiles::put_back_count`].
+    pub async fn put_back_deleted(&self) -> Option<u64> {
+        let files = self.files.put_back_count().map(|_| self.files.clone())?;
+        // A panic has been logged.
+        let _ = self.blocking.run(move || files.put_back_deleted()).await;
+        self.files.put_back_count()
+    }
+
     /// Waits until the current snapshot is written, and prevents further ones.
     pub async fn close(&self) {
         *self.is_open.lock().await = false;
         self.files.unpin_all();
+        if let Some(files) = self.files.put_back_count().map(|_| self.files.clone()) {
+            let _ = self.blocking.run(move || files.stop_guarding()).await;
+        }
     }
 }
 

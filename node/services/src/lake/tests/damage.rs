@@ -143,6 +143,8 @@ async fn a_copy_on_any_replica_prevents_giving_up_even_if_it_cannot_be_read() {
             name.is_some()
         })
         .await;
+        // Otherwise it would write the file again.
+        local.guards().expect("its disk is real").close();
         paths.push(local.options().shard_dir(shard).join(name.expect("was saved")));
     }
     let lost = file(NAME);
