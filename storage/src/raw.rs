@@ -20,6 +20,7 @@ mod leaving;
 mod own_retention;
 mod part;
 mod pool;
+mod reassembly;
 mod save;
 mod since;
 mod taken;
@@ -44,6 +45,7 @@ pub use leaving::{Each, FILE_ARRIVALS_MS_MAX, LeavingRaw, StoredEvent};
 pub use own_retention::ExpiredEarlier;
 pub use part::BatchToStore;
 pub(crate) use part::RawPart;
+pub use reassembly::NeededRaw;
 pub use save::{NowInFiles, RawManifest, RawSave, SavedRaw};
 pub use since::RawSince;
 pub use tally::{Counted, Row, Tally, Verdict};
@@ -168,6 +170,11 @@ impl RawStore {
     pub fn file_named(&self, name: &str) -> Option<(bool, &RawFileRef)> {
         let at = self.files.iter().position(|file| file.entry.file.name == name)?;
         Some((at == 0, &self.files[at].entry))
+    }
+
+    /// What is still needed of the file of a snapshot with this name.
+    pub fn needed_of(&self, name: &str) -> Option<NeededRaw> {
+        self.file_named(name).map(|(_, entry)| NeededRaw::of(entry, self.first))
     }
 
     /// Event time of the oldest event that is not in a Parquet file, UTC milliseconds.

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
 use super::part::RawPart;
+use super::reassembly::NeededRaw;
 use super::{OVERDUE_MS, RawStore};
 use crate::StorageError;
 use crate::files::{FileRef, ImmutableFiles, OnDemandFile, ShardFiles};
@@ -25,12 +26,15 @@ pub struct RawFile {
     on_disk: Option<Arc<OnDemandFile>>,
     /// Whether a read has failed. This is not part of the replicated state.
     has_failed: AtomicBool,
+    /// Whether `content` is a replacement in memory, which the next snapshot has to write.
+    is_replaced: AtomicBool,
 }
 
 impl RawFile {
     pub fn new(entry: RawFileRef, content: Option<Bytes>) -> Arc<Self> {
         let has_failed = content.is_none().into();
-        Arc::new(Self { entry, has_failed, content: content.into(), on_disk: None })
+        let is_replaced = false.into();
+        Arc::new(Self { entry, has_failed, is_replaced, content: content.into(), on_disk: None })
     }
 
     pub fn unmapped(entry: RawFileRef, on_disk: Arc<OnDemandFile>) -> Arc<Self> {
@@ -39,6 +43,7 @@ impl RawFile {
             content: None.into(),
             on_disk: Some(on_disk),
             has_failed: true.into(),
+            is_replaced: false.into(),
         })
     }
 
@@ -78,6 +83,11 @@ impl RawFile {
         self.entry.arrived_from_ms.saturating_add(OVERDUE_MS) < gone_ms
     }
 
+    /// See [`BrokenFile::replace`].
+    pub fn is_replaced(&self) -> bool {
+        self.is_replaced.load(Ordering::Acquire)
+    }
+
     /// The content without events that arrived before `gone_ms`.
     pub fn cut(&self, gone_ms: i64) -> Result<FileBuilder, ScanStopped> {
         let mut builder = FileBuilder::default();
@@ -108,6 +118,7 @@ pub struct RawFiles {
 pub struct BrokenFile {
     raw: Arc<RawFile>,
     dir: ShardFiles,
+    pub needed: NeededRaw,
 }
 
 impl BrokenFile {
@@ -136,6 +147,14 @@ impl BrokenFile {
         *self.raw.content.write() = mapped;
         self.raw.has_failed.store(false, Ordering::Relaxed);
         Ok(true)
+    }
+
+    /// Has the replica read a [reassembled](NeededRaw::reassemble) file instead. That is only in
+    /// memory until the next snapshot writes it under a new name.
+    pub fn replace(&self, content: Bytes) {
+        *self.raw.content.write() = Some(content);
+        self.raw.is_replaced.store(true, Ordering::Release);
+        self.raw.has_failed.store(false, Ordering::Relaxed);
     }
 }
 
@@ -180,9 +199,11 @@ impl RawFiles {
     /// Finds the broken files in the replica's directory, the oldest first. It reads them twice: a
     /// file that was deleted stays readable for as long as it is open.
     pub fn broken(self, dir: ShardFiles) -> impl Iterator<Item = BrokenFile> + Send {
-        self.files.into_iter().filter_map(move |raw| {
+        let Self { files, first, .. } = self;
+        files.into_iter().filter_map(move |raw| {
             let is_broken = raw.is_damaged() || dir.lacks(&raw.entry.file);
-            is_broken.then(|| BrokenFile { raw, dir: dir.clone() })
+            let needed = NeededRaw::of(&raw.entry, first);
+            is_broken.then(|| BrokenFile { raw, dir: dir.clone(), needed })
         })
     }
 

@@ -92,6 +92,11 @@ impl RawManifest {
         self.files.iter().map(|entry| &entry.file)
     }
 
+    /// Like [`Self::files`], with the events that each one has.
+    pub fn into_entries(self) -> Vec<RawFileRef> {
+        self.files
+    }
+
     /// No event that arrived before this time is kept. `None` if none was ever stored.
     pub fn oldest_arrival_ms(&self) -> Option<i64> {
         Some(self.began_ms?.max(self.gone_ms.unwrap_or(i64::MIN)))
@@ -271,7 +276,8 @@ impl RawSave {
         let gone_ms = manifest.gone_ms.unwrap_or(i64::MIN);
         let mut kept = Vec::with_capacity(all.len());
         for file in all {
-            match file.is_overdue(gone_ms).then(|| file.cut(gone_ms).ok()).flatten() {
+            let is_rewritten = file.is_overdue(gone_ms) || file.is_replaced();
+            match is_rewritten.then(|| file.cut(gone_ms).ok()).flatten() {
                 Some(mut rest) => finish(&mut rest, files, &mut kept)?,
                 None => kept.push(file),
             }

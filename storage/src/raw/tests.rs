@@ -3,11 +3,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
-use super::RawStore;
 use super::file::RawFile;
-use super::file_format::{FileBuilder, RawFileRef, directory};
+use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
 use super::part::RawPart;
 use super::save::joined;
+use super::{NeededRaw, RawStore};
 use crate::files::FileRef;
 
 impl RawStore {
@@ -127,4 +127,47 @@ fn truncated_or_changed_files_are_detected() {
         assert!(!is_whole(changed), "byte {at}");
         assert!(!is_whole(file[..at].to_vec()), "cut at {at}");
     }
+}
+
+#[test]
+fn a_file_is_reassembled_only_from_files_that_have_all_of_its_very_events() {
+    // Each part has three events, and arrived at the number of the first, plus `later_ms`.
+    let file = |parts: std::ops::Range<u64>, later_ms: i64| {
+        let mut builder = FileBuilder::default();
+        for n in parts.clone() {
+            let mut part = Arc::into_inner(part(n * 3, vec![n as u8; 30_000], vec![])).unwrap();
+            part.arrived_ms += later_ms;
+            builder.push(&Arc::new(part));
+        }
+        let entry = RawFileRef {
+            file: FileRef { name: parts.start.to_string(), bytes: 0, crc32: 0 },
+            first: parts.start * 3,
+            end: parts.end * 3,
+            arrived_from_ms: 0,
+            arrived_ms: parts.end as i64 * 3 - 3 + later_ms,
+            from_ms: 0,
+            to_ms: 0,
+        };
+        (entry, Bytes::from_owner(written(&builder)))
+    };
+    let parts_of = |file: Bytes| {
+        let of = |stretch: Stretch| stretch.parts(stretch.of(&file).unwrap());
+        let parts = directory(&file).unwrap().into_iter().flat_map(of).map(Option::unwrap);
+        Vec::from_iter(parts.map(|part| (part.first, part.arrived_ms, part.batch)))
+    };
+    let (lost, content) = file(3..9, 0);
+    let from = |first, others: &[(RawFileRef, Bytes)]| {
+        let (entries, contents): (Vec<_>, Vec<_>) = others.iter().cloned().unzip();
+        let needed = NeededRaw::of(&lost, first);
+        let content =
+            |source| contents[entries.iter().position(|of| of == source).unwrap()].clone();
+        needed.reassemble(&Vec::from_iter(needed.sources(&entries).iter().map(content)))
+    };
+    let divided = [file(0..2, 0), file(2..5, 0), file(5..6, 0), file(6..11, 0), file(11..12, 0)];
+    assert_eq!(from(0, &divided).map(parts_of), Some(parts_of(content.clone())));
+    assert_eq!(from(0, &divided[..3]), None, "the backup is older");
+    assert_eq!(from(0, &divided[2..]), None, "the first events had gone");
+    assert_eq!(from(16, &divided[2..]).map(parts_of).unwrap(), parts_of(content)[2..]);
+    assert_eq!(from(0, &[divided[1].clone(), divided[3].clone()]), None, "a gap");
+    assert_eq!(from(0, &[file(0..12, 1)]), None, "other events got these numbers");
 }

@@ -16,8 +16,7 @@ use tallymesh_protocol::time::{DAY_MS, Grain};
 use super::ShardState;
 use super::keys::names::DimensionNames;
 use super::keys::{KeyId, KeyList};
-use crate::files::FileRef;
-use crate::raw::{LeavingRaw, PinnedRaw, RawFiles, RawSince};
+use crate::raw::{LeavingRaw, NeededRaw, PinnedRaw, RawFiles, RawSince};
 use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
 
 /// Maximum number of used keys recorded during a search for unused ones. If more are used, the
@@ -282,8 +281,8 @@ impl ShardState {
     }
 
     /// The file of raw events with this name that a snapshot has written.
-    pub fn raw_file(&self, name: &str) -> Option<FileRef> {
-        self.raw.file_named(name).map(|(_, entry)| entry.file.clone())
+    pub fn raw_file(&self, name: &str) -> Option<NeededRaw> {
+        self.raw.needed_of(name)
     }
 
     /// Pins the files of raw events that snapshots have written.

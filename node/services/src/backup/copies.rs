@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_storage::raw::NeededRaw;
+use tallymesh_storage::shard::backup::SnapshotContents;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -30,7 +33,8 @@ const BACKUPS_MAX: usize = 100;
 /// Number of unreadable backups, or copies of a file, after which the others are not tried.
 const FAILURES_MAX: usize = 3;
 /// How the names of history files and of files of raw events begin, among those of a snapshot.
-const PREFIXES: [&str; 2] = ["rollups-", "events-"];
+const HISTORY_PREFIX: &str = "rollups-";
+const RAW_PREFIX: &str = "events-";
 
 /// How a backup knows a history file.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +45,30 @@ enum Known {
     Beside { shard: ShardId, bytes: u64 },
 }
 
+/// A shard in one backup, as far as its raw events are concerned.
+struct RawSnapshot {
+    log_time_ms: i64,
+    manifest: Vec<Piece>,
+    /// The pieces of its files of raw events, by name.
+    files: BTreeMap<String, Vec<Piece>>,
+}
+
+impl RawSnapshot {
+    /// Makes a file with the events of a lost one, if this snapshot has them all.
+    async fn reassemble(&self, vault: &Vault<'_>, of: &NeededRaw) -> Result<Option<Bytes>, String> {
+        let Some(manifest) = join(vault, &self.manifest).await? else { return Ok(None) };
+        let files = SnapshotContents::raw_files(&manifest).map_err(|error| error.to_string())?;
+        let mut sources = Vec::new();
+        for source in of.sources(&files) {
+            let Some(pieces) = self.files.get(&source.file.name) else { return Ok(None) };
+            let Some(content) = join(vault, pieces).await? else { return Ok(None) };
+            sources.push(content);
+        }
+        let of = of.clone();
+        spawn_blocking(move || of.reassemble(&sources)).await.map_err(|panic| panic.to_string())
+    }
+}
+
 /// The history files of the newest backups in a place.
 #[derive(Default)]
 struct Index {
@@ -49,6 +77,8 @@ struct Index {
     ids: Vec<String>,
     /// The pieces of each file that may be the one.
     files: BTreeMap<Known, BTreeSet<Vec<Piece>>>,
+    /// The snapshots of each shard, the newest first.
+    snapshots: BTreeMap<ShardId, Vec<RawSnapshot>>,
     /// Why a backup could not be read.
     unread: Option<String>,
 }
@@ -79,20 +109,55 @@ impl Index {
 
     fn add(&mut self, manifest: Manifest) {
         for (shard, saved) in (0..).map(ShardId).zip(manifest.shards) {
+            let mut files = BTreeMap::new();
             for SavedFile { file, pieces, stored } in saved.files {
-                if PREFIXES.iter().any(|prefix| file.name.starts_with(prefix)) {
-                    let beside = Known::Beside { shard, bytes: file.bytes };
-                    let known = stored.map_or(beside, Known::Stored);
-                    self.files.entry(known).or_default().insert(pieces);
+                if file.name.starts_with(RAW_PREFIX) {
+                    files.insert(file.name, pieces.clone());
+                } else if !file.name.starts_with(HISTORY_PREFIX) {
+                    continue;
                 }
+                let beside = Known::Beside { shard, bytes: file.bytes };
+                self.files.entry(stored.map_or(beside, Known::Stored)).or_default().insert(pieces);
             }
+            let (log_time_ms, manifest) = (saved.log_time_ms, saved.manifest);
+            let snapshot = RawSnapshot { log_time_ms, manifest, files };
+            self.snapshots.entry(shard).or_default().push(snapshot);
         }
     }
 
-    fn candidates(&self, shard: ShardId, file: &Wanted) -> Vec<&Vec<Piece>> {
+    /// The first intact copy of a file. An error means that there may be one that cannot be read now.
+    async fn find(
+        &self,
+        vault: &Vault<'_>,
+        shard: ShardId,
+        file: &Wanted,
+    ) -> Result<Option<Bytes>, String> {
         let known =
             [Known::Stored(file.name().to_owned()), Known::Beside { shard, bytes: file.bytes() }];
-        known.iter().filter_map(|known| self.files.get(known)).flatten().collect()
+        let mut attempts = Vec::new();
+        for pieces in known.iter().filter_map(|known| self.files.get(known)).flatten() {
+            attempts.push(read_whole(vault, pieces, file).boxed());
+        }
+        // Another replica may have made the backup, or files may have been merged in between.
+        if let Wanted::Own(own) = file {
+            for snapshot in self.snapshots.get(&shard).into_iter().flatten() {
+                if snapshot.log_time_ms >= own.arrived_ms {
+                    attempts.push(snapshot.reassemble(vault, own).boxed());
+                }
+            }
+        }
+        let mut failures = Vec::new();
+        for attempt in attempts {
+            match attempt.await {
+                Ok(None) => {}
+                Ok(copy) => return Ok(copy),
+                Err(why) => failures.push(why),
+            }
+            if failures.len() == FAILURES_MAX {
+                break;
+            }
+        }
+        failures.pop().map_or(Ok(None), Err)
     }
 }
 
@@ -181,7 +246,7 @@ impl Copies<'_> {
         // cluster was restored from an older one.
         for newest in [1, BACKUPS_MAX] {
             let index = last_index.of(&vault, &url, &ids[ids.len().saturating_sub(newest)..]).await;
-            match first_whole(&vault, index.candidates(shard, file), file).await {
+            match index.find(&vault, shard, file).await {
                 Ok(None) => doubt.clone_from(&index.unread),
                 Ok(copy) => return Ok(copy),
                 Err(why) => doubt = Some(why),
@@ -205,38 +270,23 @@ impl Copies<'_> {
     }
 }
 
-/// The first intact copy of a file. An error means that there may be one that cannot be read now.
-async fn first_whole(
-    vault: &Vault<'_>,
-    candidates: Vec<&Vec<Piece>>,
-    file: &Wanted,
-) -> Result<Option<Bytes>, String> {
-    let mut failures = Vec::new();
-    for pieces in candidates {
-        match read_whole(vault, pieces, file).await {
-            Ok(None) => {}
-            Ok(copy) => return Ok(copy),
-            Err(why) => failures.push(why),
-        }
-        if failures.len() == FAILURES_MAX {
-            break;
-        }
-    }
-    failures.pop().map_or(Ok(None), Err)
-}
-
-/// Joins pieces. `None` if one is missing or damaged, or if they are those of another file.
-async fn read_whole(
-    vault: &Vault<'_>,
-    pieces: &[Piece],
-    file: &Wanted,
-) -> Result<Option<Bytes>, String> {
+/// Joins pieces. `None` if one is missing or damaged.
+async fn join(vault: &Vault<'_>, pieces: &[Piece]) -> Result<Option<Bytes>, String> {
     let mut all = BytesMut::new();
     for piece in pieces {
         let Ok(bytes) = vault.check(piece).await? else { return Ok(None) };
         all.extend_from_slice(&bytes);
     }
-    let (all, file) = (all.freeze(), file.clone());
+    Ok(Some(all.freeze()))
+}
+
+/// Like [`join`], but also `None` if the pieces are those of another file.
+async fn read_whole(
+    vault: &Vault<'_>,
+    pieces: &[Piece],
+    file: &Wanted,
+) -> Result<Option<Bytes>, String> {
+    let (Some(all), file) = (join(vault, pieces).await?, file.clone()) else { return Ok(None) };
     let checked = spawn_blocking(move || file.matches(&all).then_some(all)).await;
     checked.map_err(|panic| panic.to_string())
 }

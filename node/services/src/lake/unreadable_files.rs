@@ -14,8 +14,7 @@ use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_LOST;
 use tallymesh_protocol::query::events::ShardEventsQuery;
-use tallymesh_storage::files::FileRef;
-use tallymesh_storage::raw::LeavingRaw;
+use tallymesh_storage::raw::{LeavingRaw, NeededRaw};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
 
@@ -26,21 +25,21 @@ use super::{History, apply, look};
 pub enum Wanted {
     History(HistoryFile),
     /// A file of raw events in the directory of a replica.
-    Own(FileRef),
+    Own(NeededRaw),
 }
 
 impl Wanted {
     pub fn name(&self) -> &str {
         match self {
             Self::History(file) => &file.name,
-            Self::Own(file) => &file.name,
+            Self::Own(own) => &own.file.name,
         }
     }
 
     pub fn bytes(&self) -> u64 {
         match self {
             Self::History(file) => file.bytes,
-            Self::Own(file) => file.bytes,
+            Self::Own(own) => own.file.bytes,
         }
     }
 
@@ -48,14 +47,15 @@ impl Wanted {
     pub fn matches(&self, content: &[u8]) -> bool {
         match self {
             Self::History(file) => is_whole(file, content),
-            Self::Own(file) => file.matches(content),
+            Self::Own(own) => own.file.matches(content),
         }
     }
 }
 
 /// The files of history and of raw events in the backups of a cluster.
 pub trait BackupCopies: Send + Sync {
-    /// Returns a copy whose checksum is right, or `None` if there is none.
+    /// Returns a copy whose checksum is right, or `None` if there is none. For [`Wanted::Own`] it may
+    /// also be a file that was [reassembled](NeededRaw::reassemble).
     ///
     /// # Errors
     /// There may be one, but the backups cannot be read now.
@@ -195,6 +195,26 @@ async fn damaged_everywhere_below(
     Ok(lost.end)
 }
 
+/// Checks that there is no copy of the oldest file in a shard's directory; see
+/// [`damaged_everywhere_below`]. `None` if it can be read, or has been replaced.
+async fn own_file_lost_below(
+    router: &ShardRouter,
+    shard: ShardId,
+    name: &str,
+    backups: &dyn BackupCopies,
+    below: u64,
+) -> Result<Option<u64>, String> {
+    // After a change of the leader, this may be an intact file of the same name.
+    if damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
+        return Ok(None);
+    }
+    let name = name.to_owned();
+    let file = look(router, shard, move |state| state.raw_file(&name)).await;
+    let Some(file) = file.ok_or_else(|| silent(shard))? else { return Ok(None) };
+    check_no_backup(backups, shard, Wanted::Own(file)).await?;
+    damaged_everywhere_below(router, shard, below).await.map(Some)
+}
+
 async fn kept_file(
     router: &ShardRouter,
     shard: ShardId,
@@ -266,35 +286,19 @@ impl History {
         let name = name.strip_prefix(own.as_str()).unwrap_or(name);
         let Some(mut entry) = self.losing(router, shard, name).await? else { return Ok(false) };
         let Move::LoseRaw { ref mut below, arrived_ms, .. } = entry.what else { return Ok(false) };
-        let (is_own, mut was_stored) = (below.is_some(), false);
-        if let Some(below) = below {
-            // After a change of the leader, this may be an intact file of the same name.
-            if damaged_own_file(router, shard).await? != Some(own_file(shard, name)) {
-                return Ok(false);
+        let is_own = below.is_some();
+        let was_stored = match below {
+            Some(below) => {
+                let lost = own_file_lost_below(router, shard, name, backups, *below).await?;
+                let Some(lost) = lost else { return Ok(false) };
+                *below = lost;
+                false
             }
-            let of_name = name.to_owned();
-            let file = look(router, shard, move |state| state.raw_file(&of_name)).await;
-            let Some(file) = file.ok_or_else(|| silent(shard))? else { return Ok(false) };
-            check_no_backup(backups, shard, Wanted::Own(file)).await?;
-            *below = damaged_everywhere_below(router, shard, *below).await?;
-        } else {
-            let Some(kept) = kept_file(router, shard, name).await? else { return Ok(false) };
-            let Err(unread) = self.read_events(router, &kept).await else { return Ok(false) };
-            // A deletion may get here days after the request, when the file is back and only the store
-            // is away.
-            let is_archived = unread.restore.is_some();
-            if !is_archived {
-                check_no_backup(backups, shard, Wanted::History(kept.file.clone())).await?;
-            }
-            check_no_copy(self, router, shard, &kept.file).await?;
-            // This comes last, because somebody may put the file back while backups are read.
-            if !is_archived
-                && !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)?
-            {
-                return Err(unread.why);
-            }
-            was_stored = kept.is_stored();
-        }
+            None => match self.lost_for_good(router, shard, name, backups).await? {
+                Some(kept) => kept.is_stored(),
+                None => return Ok(false),
+            },
+        };
         // Those checks take long, and a busy shard has changed other files meanwhile.
         let _moves = self.lock_moves(shard).await;
         if let Some(now) = kept_file(router, shard, name).await?
@@ -315,6 +319,31 @@ impl History {
         self.forget_failed_move(shard);
         tracing::warn!(%shard, file = name, "gave up an unreadable file of raw events, as requested");
         Ok(true)
+    }
+
+    /// Checks that there is no copy of a history file of raw events. `None` if it can be read, or
+    /// has been replaced.
+    async fn lost_for_good(
+        &self,
+        router: &ShardRouter,
+        shard: ShardId,
+        name: &str,
+        backups: &dyn BackupCopies,
+    ) -> Result<Option<Arc<KeptFile>>, String> {
+        let Some(kept) = kept_file(router, shard, name).await? else { return Ok(None) };
+        let Err(unread) = self.read_events(router, &kept).await else { return Ok(None) };
+        // A deletion may get here days after the request, when the file is back and only the store
+        // is away.
+        let is_archived = unread.restore.is_some();
+        if !is_archived {
+            check_no_backup(backups, shard, Wanted::History(kept.file.clone())).await?;
+        }
+        check_no_copy(self, router, shard, &kept.file).await?;
+        // This comes last, because somebody may put the file back while backups are read.
+        if !is_archived && !self.is_lost(router, shard, &kept).await.map_err(|why| why.detail)? {
+            return Err(unread.why);
+        }
+        Ok(Some(kept))
     }
 
     /// Returns the entry that drops a file of raw events, or `None` if there is no such file. Older

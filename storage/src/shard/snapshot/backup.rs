@@ -12,6 +12,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 use super::manifest::Manifest;
 use crate::StorageError;
 use crate::files::{FileRef, ShardFiles};
+use crate::raw::RawFileRef;
 
 /// The name that error messages use, because this manifest has no path.
 const NAME: &str = "a snapshot in a backup";
@@ -76,6 +77,14 @@ impl SnapshotContents {
     /// Damage, or a version that this build does not know.
     pub fn lists(manifest: &[u8]) -> Result<Vec<FileRef>, StorageError> {
         Manifest::decode(Path::new(NAME), manifest).map(|(manifest, _)| manifest.lists())
+    }
+
+    /// The files of raw events that a manifest has beside its shard, in order.
+    ///
+    /// # Errors
+    /// Damage, or a version that this build does not know.
+    pub fn raw_files(manifest: &[u8]) -> Result<Vec<RawFileRef>, StorageError> {
+        Manifest::decode(Path::new(NAME), manifest).map(|(manifest, _)| manifest.raw.into_entries())
     }
 
     /// Reads a manifest.

@@ -1,12 +1,16 @@
 //! Puts a lost file back from a copy: one that this node still has, or one in a backup.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tallymesh_actors::ShardRouter;
+use tallymesh_protocol::command::encode_tick;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::Move;
+use tallymesh_replica::local::save_now;
+use tallymesh_replica::shard::Shard;
 use tallymesh_storage::raw::BrokenFile;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
@@ -18,6 +22,8 @@ use crate::lake::unreadable_files::{Wanted, own_file};
 
 /// Time that a repair may spend on searches in backups that fail.
 const FAILING_TIME_MAX: Duration = Duration::from_secs(60);
+/// Maximum wait for the snapshot that writes a reassembled file.
+const SAVE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// What became of the broken files of raw events in the directory of a shard.
 #[derive(Default)]
@@ -86,14 +92,13 @@ impl Repair<'_> {
     /// lists only the oldest, because they can only be given up in order.
     pub(super) async fn put_back_own_files(&self) -> Result<OwnFiles, Problem> {
         let Self { history, router, shard, order } = *self;
-        let replica =
-            || router.local().shard(shard).as_ref().map(Arc::downgrade).unwrap_or_default();
-        let (at_first, mut done, mut failing) = (replica(), OwnFiles::default(), Duration::ZERO);
+        let at_first = router.local().shard(shard).as_ref().map(Arc::downgrade).unwrap_or_default();
+        let (mut done, mut failing) = (OwnFiles::default(), Duration::ZERO);
         for broken in broken_own_files(router, shard, usize::MAX).await? {
             let (mut copy, broken) = blocking(move || (broken.copy_here(), broken)).await?;
             let (name, began) = (own_file(shard, &broken.file().name), Instant::now());
             if copy.is_none() && failing < FAILING_TIME_MAX {
-                match order.backups.copy_of(shard, Wanted::Own(broken.file().clone())).await {
+                match order.backups.copy_of(shard, Wanted::Own(broken.needed.clone())).await {
                     Ok(found) => copy = found,
                     Err(why) => {
                         done.doubt.get_or_insert(why);
@@ -104,19 +109,45 @@ impl Repair<'_> {
             let Some(copy) = copy else { continue };
             // A deletion that has found the file damaged must not give it up after this.
             let _moves = history.lock_moves(shard).await;
-            // A damaged replica of a fleet is rebuilt from another one.
-            let directory = timeout(SHARD_TIMEOUT, router.local().lock_directory(shard)).await;
-            let directory = directory.ok().flatten().filter(|_| replica().ptr_eq(&at_first));
-            let directory = directory.ok_or_else(|| {
-                unavailable(format!("this replica of shard {shard} is being replaced: try again"))
-            })?;
-            let (put, _) = blocking(move || (broken.put_back(&copy), directory)).await?;
-            if put.map_err(|error| unavailable(format!("{name} cannot be put back: {error}")))? {
+            let is_back = self.put_back_own_file(broken, copy, &at_first).await;
+            if is_back.map_err(|why| unavailable(format!("{name} cannot be put back: {why}")))? {
                 history.forget_failed_move(shard);
                 tracing::warn!(file = name, "a damaged or missing file of raw events was put back");
                 done.put_back.push(name);
             }
         }
         Ok(done)
+    }
+
+    /// Makes a copy the content of a file that `replica` has found broken. Returns `false` if the
+    /// shard no longer needs it.
+    async fn put_back_own_file(
+        &self,
+        broken: BrokenFile,
+        copy: Bytes,
+        replica: &Weak<Shard>,
+    ) -> Result<bool, String> {
+        let local = self.router.local();
+        if !local.has_room_for(copy.len() as u64) {
+            return Err("the disk has no room for it".to_owned());
+        }
+        // A damaged replica of a fleet is rebuilt from another one.
+        let directory = timeout(SHARD_TIMEOUT, local.lock_directory(self.shard)).await;
+        let running = local.shard(self.shard).filter(|now| Arc::downgrade(now).ptr_eq(replica));
+        let (Ok(Some(directory)), Some(running)) = (directory, running) else {
+            return Err("its replica is being replaced; try again".to_owned());
+        };
+        if broken.file().matches(&copy) {
+            let put = blocking(move || (broken.put_back(&copy), directory)).await;
+            return put.map_err(|problem| problem.detail)?.0.map_err(|error| error.to_string());
+        }
+        broken.replace(copy);
+        let save = async {
+            // No snapshot is written without a new entry.
+            running.parts.propose(encode_tick).await?;
+            save_now(&*running.parts.replica).await
+        };
+        let saved = timeout(SAVE_TIME_MAX, save).await;
+        saved.map_err(|_| "the shard has not written its snapshot yet")?.map(|()| true)
     }
 }
