@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures::future::try_join_all;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -183,7 +184,9 @@ fn victims(load: &Load, step: &Step) -> BTreeSet<usize> {
         Kind::KillLeader | Kind::Pause | Kind::Move | Kind::StoreCutOff => {
             BTreeSet::from([load.watch.leader(step.target as u64).unwrap_or(step.target % nodes)])
         }
-        Kind::KillAll | Kind::SetBackAll | Kind::Rolling | Kind::Slow => (0..nodes).collect(),
+        Kind::KillAll | Kind::SetBackAll | Kind::DeleteFiles | Kind::Rolling | Kind::Slow => {
+            (0..nodes).collect()
+        }
         Kind::KillMajority => in_a_row(nodes / 2 + 1),
         Kind::KillMinority | Kind::IsolateMinority => in_a_row((nodes - 1) / 2),
         Kind::NonTransitive => BTreeSet::from([step.target, step.other]),
@@ -289,6 +292,17 @@ async fn harm(load: &Load, step: &Step, victims: &BTreeSet<usize>) -> Result<()>
                 node.damage_snapshots()?;
             }
             node.start().await?;
+        }
+        Kind::DeleteFiles => {
+            // An older build may not write them again.
+            for node in fleet.nodes.iter().filter(|node| !node.is_old()) {
+                node.delete_files()?;
+            }
+            load.pause(step.lasts).await;
+            try_join_all(victims.iter().map(|&victim| fleet.terminate(victim))).await?;
+            for &victim in victims {
+                fleet.nodes[victim].start().await?;
+            }
         }
         Kind::Damage => {
             for &victim in victims {

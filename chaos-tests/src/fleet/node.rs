@@ -275,6 +275,19 @@ impl Node {
         Ok(())
     }
 
+    /// Empties the data directory, although the node may be running.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn delete_files(&self) -> Result<()> {
+        for entry in Vec::from_iter(std::fs::read_dir(&self.data_dir)?) {
+            let path = entry?.path();
+            // The node is writing meanwhile, so a directory may not be empty at the end.
+            let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
+        }
+        Ok(())
+    }
+
     /// Lists the files on the node's disk that hold history which is no longer in memory.
     ///
     /// # Errors

@@ -86,12 +86,13 @@ pub struct ChaosArgs {
     nodes: u8,
     /// Kinds of faults, comma-separated: kill-leader, kill, kill-all, kill-majority, pause,
     /// isolate, one-way, non-transitive, slow, restart, rolling, wipe, drain, damage-snapshots,
-    /// out-of-files, set-back and set-back-all (roll disks back by seconds), kill-minority and
-    /// isolate-minority (with five nodes or more), move (with more nodes than replicas); with
-    /// --store also store-errors (500, 503, 409, 412), store-slow, store-lost-answers, store-denied
-    /// (credentials), store-away, store-cut-off (only one leader is denied, long enough to hand its
-    /// shards over), damage (flipped bits in files); with --small-disks also disk-full; with
-    /// --upgrade-from also upgrade [default: all that the cluster is large enough for]
+    /// delete-files, out-of-files, set-back and set-back-all (roll disks back by seconds),
+    /// kill-minority and isolate-minority (with five nodes or more), move (with more nodes than
+    /// replicas); with --store also store-errors (500, 503, 409, 412), store-slow,
+    /// store-lost-answers, store-denied (credentials), store-away, store-cut-off (only one leader
+    /// is denied, long enough to hand its shards over), damage (flipped bits in files); with
+    /// --small-disks also disk-full; with --upgrade-from also upgrade [default: all that the
+    /// cluster is large enough for]
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     faults: Vec<Kind>,
     /// Do not inject faults, so that any failure is spontaneous

@@ -80,10 +80,13 @@ pub enum Kind {
     OutOfFiles,
     /// The object store refuses the keys of the node that leads some shard, and serves the others.
     StoreCutOff,
+    /// The data directories of all nodes are emptied while they run. Some seconds later all nodes
+    /// get SIGTERM, and have to start from what they have written again.
+    DeleteFiles,
 }
 
 impl Kind {
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::KillLeader,
         Self::Kill,
         Self::KillAll,
@@ -113,6 +116,7 @@ impl Kind {
         Self::DamageSnapshots,
         Self::OutOfFiles,
         Self::StoreCutOff,
+        Self::DeleteFiles,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -146,6 +150,7 @@ impl Kind {
             Self::DamageSnapshots => "damage-snapshots",
             Self::OutOfFiles => "out-of-files",
             Self::StoreCutOff => "store-cut-off",
+            Self::DeleteFiles => "delete-files",
         }
     }
 
@@ -201,7 +206,7 @@ impl Kind {
 
     /// Whether this fault takes down a majority, so that no node can accept writes while it lasts.
     pub const fn takes_majority(self) -> bool {
-        matches!(self, Self::KillAll | Self::KillMajority | Self::SetBackAll)
+        matches!(self, Self::KillAll | Self::KillMajority | Self::SetBackAll | Self::DeleteFiles)
     }
 
     /// Returns the minimum and maximum duration of the fault, in seconds.
@@ -220,6 +225,7 @@ impl Kind {
             Self::Drain => (0.5, 3.0),
             Self::Move => (0.0, 0.0),
             Self::SetBack | Self::SetBackAll => (1.0, 8.0),
+            Self::DeleteFiles => (0.0, 8.0),
             Self::Damage => (0.0, 0.5),
             Self::DiskFull | Self::OutOfFiles => (4.0, 60.0),
             // The node hands its shards over after about 30 s.
@@ -320,6 +326,9 @@ impl fmt::Display for Step {
                 write!(f, "kill n{n}, start it with a turned bit in each file of history")
             }
             Kind::DamageSnapshots => write!(f, "kill n{n}, start it with damaged snapshots"),
+            Kind::DeleteFiles => {
+                write!(f, "delete the files of all nodes, restart them after {lasts:.1} s")
+            }
             Kind::StoreErrors => write!(f, "errors of the store, for {lasts:.1} s from now"),
             Kind::StoreSlow => write!(f, "a slow store, for {lasts:.1} s from now"),
             Kind::StoreLostAnswers => {
