@@ -55,7 +55,6 @@ struct Inner {
     cluster: Option<Cluster>,
     /// This node's replica of the metadata group.
     meta: MetaGroup,
-    top_files: Option<lifecycle::deleted_files::TopFiles>,
     agreed: AgreedCache,
     /// On a single node: locked while new settings are applied to its shards.
     settings_lock: tokio::sync::Mutex<()>,

@@ -136,20 +136,14 @@ impl RunningNode {
             return Err(BootError::Unguarded(why));
         }
         crate::clickhouse::fleet::announce(&router, &config.clickhouse);
-        let history =
-            History::open(&config, &data_dir, machine.disk.clone(), &router).map_err(|why| {
-                ConfigError::Invalid { key: "lake.url", problem: format!("cannot be used: {why}") }
-            })?;
+        let history = History::open(&config, &router).map_err(|why| ConfigError::Invalid {
+            key: "lake.url",
+            problem: format!("cannot be used: {why}"),
+        })?;
         // The configuration may have added metrics.
         uncounted::survey_briefly(&router).await;
         let dead_letters = open_dead_letters(&config, data_dir.join("dead-letters")).await?;
-        let clickhouse = Export::new(
-            &config.clickhouse,
-            router.clone(),
-            history.clone(),
-            machine.disk.clone(),
-            &data_dir,
-        )?;
+        let clickhouse = Export::new(&config.clickhouse, router.clone(), history.clone())?;
         let tables = Tables::new(history.clone(), router.clone(), &data_dir, config.lake_tables()?);
         let current = Current::new(history.clone(), router.clone(), &data_dir);
         let app = App::new(

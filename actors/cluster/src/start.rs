@@ -293,6 +293,7 @@ pub async fn start(
         meta: OnceLock::new(),
         settings: options.settings.clone(),
         intake: options.intake.clone(),
+        removal: Removal::open(local.top_files().clone()),
         local,
         services,
         leaders: Leaders::default(),
@@ -306,7 +307,6 @@ pub async fn start(
         opened: Default::default(),
         unequal: Default::default(),
         leaving: AtomicBool::new(false),
-        removal: Removal::open(disk, &dir),
         recovering: tokio::sync::Semaphore::new(1),
         heartbeats_paused: AtomicBool::new(false),
         replicas_opened_at: OnceLock::new(),
@@ -316,7 +316,7 @@ pub async fn start(
     let this = Cluster { inner: Arc::new(inner) };
     // The handler is dropped at shutdown, which breaks this reference cycle.
     this.inner.peers.listen(Arc::new(this.clone()));
-    let joined = join(&this, options, was_alone, info, waiting).await;
+    let joined = join(&this, was_alone, info, waiting).await;
     if joined.is_err() {
         this.shutdown().await;
     }
@@ -326,7 +326,6 @@ pub async fn start(
 /// Waits until this node belongs to a cluster and has received its metadata.
 async fn join(
     cluster: &Cluster,
-    options: &NodeOptions,
     was_alone: bool,
     info: NodeInfo,
     waiting: &channel::Sender<String>,
@@ -355,8 +354,7 @@ async fn join(
             .map_err(invalid)?;
     }
     let storage = MetaStorage {
-        disk: options.disk.clone(),
-        dir: options.data_dir.clone(),
+        files: inner.local.top_files().clone(),
         wal: inner.local.log().clone(),
         blocking: Blocking::Threads,
     };

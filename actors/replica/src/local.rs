@@ -30,7 +30,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
-use tallymesh_storage::guards::Guards;
+use tallymesh_storage::guards::{Guards, TopFiles};
 use tallymesh_storage::wal::{Wal, WalStats};
 use tallymesh_supervision::Supervisor;
 use tokio::sync::Semaphore;
@@ -102,6 +102,7 @@ struct Inner {
     options: LocalOptions,
     log: Wal,
     guards: Option<Arc<Guards>>,
+    top_files: Arc<TopFiles>,
     replicas: Replicas,
     log_space: LogSpaceLimiter,
     /// Set when shutdown begins. From then on appends are refused.
@@ -147,6 +148,7 @@ impl LocalShards {
         let query_threads = std::thread::available_parallelism().map_or(2, usize::from);
         let inner = Inner {
             log,
+            top_files: TopFiles::new(options.disk.clone(), &options.data_dir, guards.as_ref()),
             guards,
             replicas,
             log_space,
@@ -180,6 +182,11 @@ impl LocalShards {
     /// What keeps deleted files of the data directory from being lost. `None` on a simulated disk.
     pub fn guards(&self) -> Option<&Arc<Guards>> {
         self.inner.guards.as_ref()
+    }
+
+    /// The small files at the top of the data directory.
+    pub fn top_files(&self) -> &Arc<TopFiles> {
+        &self.inner.top_files
     }
 
     /// Returns the semaphore that limits how many threads work on queries at the same time.

@@ -12,7 +12,6 @@ mod prepare;
 mod read;
 mod write;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -25,7 +24,6 @@ use tallymesh_clickhouse::server::{Failure, Replicas, Target};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
-use tallymesh_storage::disk::Disk;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_supervision::Context;
 use tokio::task::JoinSet;
@@ -103,8 +101,6 @@ impl Export {
         config: &ClickHouse,
         router: ShardRouter,
         history: Arc<History>,
-        disk: Arc<dyn Disk>,
-        data_dir: &Path,
     ) -> Result<Option<Arc<Self>>, ConfigError> {
         let Some(target) = config.target()? else { return Ok(None) };
         let options = Options {
@@ -113,7 +109,7 @@ impl Export {
         };
         Ok(Some(Arc::new(Self {
             clock: router.clock(),
-            deletions: Deletions::open(disk, data_dir, router.cluster_id()),
+            deletions: Deletions::open(router.local().top_files().clone(), router.cluster_id()),
             router,
             history,
             grains: Grain::ALL

@@ -20,7 +20,6 @@ mod tests;
 pub mod unreadable_files;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryEntry};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::ShardStatus;
 use tallymesh_replica::local::{HistoryReader, HistoryStatus, OtherCopies, Unread};
-use tallymesh_storage::disk::Disk;
+use tallymesh_storage::guards::TopFiles;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::keys::names::DimensionNames;
@@ -104,12 +103,17 @@ impl History {
     ///
     /// # Errors
     /// The store cannot be opened.
-    pub fn open(
+    pub fn open(config: &config::Config, router: &ShardRouter) -> Result<Arc<Self>, String> {
+        Self::open_in(config, router.local().top_files(), router)
+    }
+
+    /// Like [`Self::open`], with the files of this service in a directory of the caller's choice.
+    fn open_in(
         config: &config::Config,
-        data_dir: &Path,
-        disk: Arc<dyn Disk>,
+        files: &Arc<TopFiles>,
         router: &ShardRouter,
     ) -> Result<Arc<Self>, String> {
+        let (disk, data_dir) = (files.disk().clone(), files.dir());
         let store = Store::open(&config.lake, data_dir, disk.clone(), router.cluster_id())?;
         if let Some(store) = &store {
             let total_bytes = disk.space(data_dir).map_or(0, |space| space.total_bytes);
@@ -119,7 +123,7 @@ impl History {
             Arc::new(Classes::new(&config.lake, store.as_ref().is_some_and(Store::is_bucket)));
         let shards = u64::from(router.shards().max(1));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let users = StoreUsers::open(disk.clone(), data_dir);
+        let users = StoreUsers::open(files.clone());
         let maintenance = Maintenance::open(disk.clone(), data_dir, router.shards());
         let history = Arc::new(Self {
             open: Arc::default(),

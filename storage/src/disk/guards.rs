@@ -6,6 +6,7 @@
 
 #[cfg(test)]
 mod tests;
+mod top_files;
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata, TryLockError};
@@ -23,6 +24,8 @@ use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use super::dir_lock::DirLock;
 use super::{Disk, DiskFile, replace_file, unless_missing};
 use crate::clock::Clock;
+
+pub use top_files::TopFiles;
 
 /// Maximum number of guards. The kernel needs about 1.5 KiB for each.
 const GUARDS_MAX: u64 = 32_768;
@@ -128,7 +131,7 @@ impl Guards {
     }
 
     /// Begins to guard the data directory itself, or one below it. `None` if it does not exist.
-    pub fn of_dir(self: &Arc<Self>, dir: &Path) -> Option<GuardedDir> {
+    pub(crate) fn of_dir(self: &Arc<Self>, dir: &Path) -> Option<GuardedDir> {
         let device = dir.metadata().ok()?.dev();
         Some(GuardedDir { guards: self.clone(), dir: dir.to_owned(), device })
     }
@@ -241,7 +244,7 @@ pub(crate) fn not_open() -> io::Error {
 }
 
 /// A directory whose files are written again when they are deleted.
-pub struct GuardedDir {
+pub(crate) struct GuardedDir {
     guards: Arc<Guards>,
     dir: PathBuf,
     device: u64,
@@ -309,10 +312,7 @@ impl GuardedDir {
     }
 
     /// Writes a small file again if it is missing. Nobody else may be writing it.
-    ///
-    /// # Errors
-    /// I/O errors, or it is no longer this node's directory.
-    pub fn put_back_small(&self, name: &str, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn put_back_small(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let (disk, path) = (&*self.guards.disk, self.dir.join(name));
         if !disk.exists(&path) {
             self.prepare(content.len() as u64, Worth::Vital)?;
@@ -332,7 +332,7 @@ impl GuardedDir {
     }
 
     /// Tells operators which files of the directory are missing now, and why that is still so.
-    pub fn note_missing(&self, failures: &[(PathBuf, io::Error)]) {
+    pub(crate) fn note_missing(&self, failures: &[(PathBuf, io::Error)]) {
         let mut missing = self.guards.missing.lock();
         let Some((first, why)) = failures.first() else {
             missing.remove(&self.dir);

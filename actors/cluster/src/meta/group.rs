@@ -4,7 +4,6 @@ pub mod machine;
 pub mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,8 +21,7 @@ use tallymesh_replica::raft::{
     config, lead_alone, recovery,
 };
 use tallymesh_replica::replicator::ReplicatorError;
-use tallymesh_storage::disk::Disk;
-use tallymesh_storage::guards::GuardedDir;
+use tallymesh_storage::guards::TopFiles;
 use tallymesh_storage::wal::Wal;
 use tokio::sync::watch;
 
@@ -73,8 +71,7 @@ pub struct MetaGroup {
 
 /// The shared log, and where the snapshot file is.
 pub struct MetaStorage {
-    pub disk: Arc<dyn Disk>,
-    pub dir: PathBuf,
+    pub files: Arc<TopFiles>,
     pub wal: Wal,
     pub blocking: Blocking,
 }
@@ -90,11 +87,11 @@ impl MetaGroup {
         storage: MetaStorage,
         network: impl RaftNetworkFactory<ShardRaft> + Clone,
     ) -> Result<Self, String> {
-        let MetaStorage { disk, dir, wal, blocking } = storage;
+        let MetaStorage { files, wal, blocking } = storage;
         let stop = StopReason::new(META);
         let (durable, durable_index) = DurableIndex::new(None);
-        let machine = MetaMachine::open(disk, dir, blocking, stop.clone(), durable)
-            .map_err(|e| e.to_string())?;
+        let machine =
+            MetaMachine::open(files, blocking, stop.clone(), durable).map_err(|e| e.to_string())?;
         let purged = wal.state(META.0).ok().and_then(|log| log.purged);
         machine.check_reaches(purged.map(|(index, _)| index))?;
         Self::start(me, false, machine, wal, durable_index, stop, network).await
@@ -110,11 +107,11 @@ impl MetaGroup {
         storage: MetaStorage,
         first_command: impl FnOnce() -> MetaCommand,
     ) -> Result<Self, String> {
-        let MetaStorage { disk, dir, wal, blocking } = storage;
+        let MetaStorage { files, wal, blocking } = storage;
         let (stop, number) = (StopReason::new(META), me.node.member());
         let (durable, durable_index) = DurableIndex::new(None);
-        let machine = MetaMachine::open(disk, dir, blocking, stop.clone(), durable)
-            .map_err(|e| e.to_string())?;
+        let machine =
+            MetaMachine::open(files, blocking, stop.clone(), durable).map_err(|e| e.to_string())?;
         let purged = wal.state(META.0).ok().and_then(|log| log.purged);
         machine.check_reaches(purged.map(|(index, _)| index))?;
         let this = Self::start(number, true, machine, wal, durable_index, stop, Alone).await?;
@@ -320,14 +317,6 @@ impl MetaGroup {
 
     pub fn state(&self) -> Arc<MetaState> {
         self.machine.state()
-    }
-
-    /// Writes the snapshot again if another program has deleted it.
-    ///
-    /// # Errors
-    /// Its path, and why it stays missing.
-    pub async fn put_back(&self, dir: Arc<GuardedDir>) -> Result<(), (PathBuf, std::io::Error)> {
-        self.machine.put_back(dir).await
     }
 
     /// Warns before the metadata outgrows the one message in which other nodes receive it. Its

@@ -1,25 +1,24 @@
 //! Remembers that the cluster has removed this node. If a restart forgot that, removed nodes that
 //! reach only each other would acknowledge events again.
 
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use tallymesh_storage::disk::{Disk, replace_file, unless_missing};
+use tallymesh_storage::disk::unless_missing;
+use tallymesh_storage::guards::TopFiles;
 
 /// The file in the data directory that has the notice.
 const FILE: &str = "removed.txt";
 
 pub struct Removal {
-    disk: Arc<dyn Disk>,
-    path: PathBuf,
+    files: Arc<TopFiles>,
     notice: OnceLock<String>,
 }
 
 impl Removal {
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
-        let (path, notice) = (data_dir.join(FILE), OnceLock::new());
-        if disk.exists(&path)
-            && let Some(read) = unless_missing(disk.read(&path)).transpose()
+    pub fn open(files: Arc<TopFiles>) -> Self {
+        let (path, notice) = (files.path(FILE), OnceLock::new());
+        if files.exists(FILE)
+            && let Some(read) = unless_missing(files.read(FILE)).transpose()
         {
             let text = match read {
                 Ok(text) => String::from_utf8_lossy(&text).into_owned(),
@@ -27,7 +26,7 @@ impl Removal {
             };
             log(notice.get_or_init(|| format!("{text} (as recorded in {})", path.display())));
         }
-        Self { disk, path, notice }
+        Self { files, notice }
     }
 
     /// The message for the operator, if this node was removed.
@@ -40,9 +39,9 @@ impl Removal {
         if self.notice.set(notice.to_owned()).is_err() {
             return;
         }
-        let (disk, path, notice) = (self.disk.clone(), self.path.clone(), notice.to_owned());
+        let (files, notice) = (self.files.clone(), notice.to_owned());
         tokio::task::spawn_blocking(move || {
-            if is_final && let Err(error) = replace_file(&*disk, &path, notice.as_bytes()) {
+            if is_final && let Err(error) = files.replace(FILE, notice.as_bytes()) {
                 tracing::warn!(%error, "a restart will forget that this node was removed");
             }
             log(&notice);

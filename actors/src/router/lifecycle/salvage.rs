@@ -66,7 +66,7 @@ impl Salvage {
         let is_interrupted = disk.exists(&dir.join(NEW_LOG)) && !disk.exists(&log_dir(dir));
         let log = if is_interrupted { dir.join(NEW_LOG) } else { log_dir(dir) };
         let remains = LogRemains::read(&**disk, &log)?;
-        let (state, metadata) = MetaMachine::salvage(disk.clone(), dir.clone(), &remains, META)?;
+        let (state, metadata) = MetaMachine::salvage(disk.clone(), dir, &remains, META)?;
         let member = match Vec::from_iter(state.present())[..] {
             [(number, member)] => (number, Peer { address: member.address.clone() }),
             [] => return Err(refused("has lost metadata.json: put it back, or restore a backup")),

@@ -6,7 +6,7 @@ use futures::future::{BoxFuture, join, join_all};
 use tallymesh_replica::local::SHARDS;
 use tokio::time::Instant;
 
-use super::deleted_files::{DELETED_FILES, put_back_log};
+use super::deleted_files::{DELETED_FILES, put_back_log, put_back_top_files};
 use crate::router::ShardRouter;
 
 /// Time limit for transferring leadership, including retries. If this node still leads a group
@@ -77,11 +77,9 @@ impl ShardRouter {
                 Some(cluster) => cluster.shutdown().await,
                 None => self.inner.meta.shutdown().await,
             }
-            if let Some(top_files) = &self.inner.top_files {
-                top_files.put_back(self.local(), &self.inner.meta).await;
-            }
             // This also stops the log's writer, which everything else has used until now.
             services.supervisor.end().await;
+            put_back_top_files(self.local()).await;
             put_back_log(self.local()).await;
             self.local().guards().inspect(|guards| guards.close());
         })

@@ -31,8 +31,7 @@ use tallymesh_storage::dir_lock::DirLock;
 use tallymesh_supervision::Supervisor;
 use tokio::sync::watch;
 
-use super::deleted_files::{self, TopFiles};
-use super::restarts;
+use super::{deleted_files, restarts};
 use crate::router::agreed::AgreedCache;
 use crate::router::append::RequestNumbers;
 use crate::router::read::journeys;
@@ -100,7 +99,6 @@ impl Opened {
         let Self { options, log, local, services, lock } = self;
         let inner = Arc::new(Inner {
             cluster_id,
-            top_files: TopFiles::read(&local),
             local,
             services,
             cluster,
@@ -172,8 +170,7 @@ async fn open_cluster_of_one(
     };
     let number = me.node.member();
     let storage = MetaStorage {
-        disk: options.disk.clone(),
-        dir: dir.clone(),
+        files: local.top_files().clone(),
         wal: local.log().clone(),
         blocking: local.options().blocking,
     };

@@ -39,7 +39,7 @@ async fn start() -> (Arc<Backups>, TempDir) {
     (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
     let router = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
     until("journey rows", async || !is_held(&router).await).await;
-    let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
+    let history = History::open(&config, &router).expect("opens");
     (Arc::new(Backups::new(&config, router, history)), dir)
 }
 

@@ -175,7 +175,7 @@ mod tests {
         (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
         let machine = Machine::this_one();
         let router = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
-        let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
+        let history = History::open(&config, &router).expect("opens");
         let mut feeder = Feeder::new(&history, &router, HISTORY_TIMEOUT);
         router.capture_shard(ShardId(0), HISTORY_TIMEOUT).await.expect("has a leader");
         let known = Mutex::new(Arc::new(RowKeys { changes: u64::MAX, keys: Vec::new() }));

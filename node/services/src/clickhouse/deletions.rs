@@ -4,7 +4,6 @@
 pub(super) mod erasures;
 mod saved;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -12,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tallymesh_clickhouse::backoff::Backoff;
 use tallymesh_clickhouse::events::deletions::{DeletionLog, EventSet};
 use tallymesh_clickhouse::server::{Failure, Replicas};
-use tallymesh_storage::disk::Disk;
+use tallymesh_storage::guards::TopFiles;
 
 use super::{Export, explain};
 use saved::SavedDeletions;
@@ -43,9 +42,9 @@ impl Task {
 }
 
 impl Deletions {
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> Self {
+    pub fn open(files: Arc<TopFiles>, cluster_id: &str) -> Self {
         Self {
-            saved: Arc::new(SavedDeletions::open(disk, data_dir, cluster_id)),
+            saved: Arc::new(SavedDeletions::open(files, cluster_id)),
             turn: tokio::sync::Mutex::default(),
             saving: Task::default(),
             erasing: Task::default(),

@@ -34,7 +34,6 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
-use tallymesh_storage::disk::RealDisk;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::audit::CopyAudit;
 use tempfile::TempDir;
@@ -138,7 +137,7 @@ impl Node {
         let started = tokio::time::timeout(PATIENCE, starting).await;
         let router = started.expect("in time").expect("starts");
         prepare(&router);
-        let history = History::open(&config, dir.path(), machine.disk, &router).expect("opens");
+        let history = History::open(&config, &router).expect("opens");
         Self { router, history, dir }
     }
 
@@ -146,7 +145,7 @@ impl Node {
     pub fn reopen(&self, url: &Path) -> Arc<History> {
         let mut config = without_grace();
         (config.lake.url, config.lake.disk_max) = (url.display().to_string(), Share(0.0));
-        History::open(&config, self.dir.path(), Arc::new(RealDisk), &self.router).expect("opens")
+        History::open(&config, &self.router).expect("opens")
     }
 
     /// Does what a node does once a minute.

@@ -23,8 +23,12 @@ async fn pending_erasures(node: &TestNode) -> Option<u64> {
     node.get("/v1/events/deletions").await.body["pending_in_clickhouse"].as_u64()
 }
 
+fn saved_file(node: &TestNode) -> std::path::PathBuf {
+    Path::new(&node.config.node.data_dir).join("clickhouse-deletions.json")
+}
+
 async fn until_saved(node: &TestNode, is_saved: bool) {
-    let file = Path::new(&node.config.node.data_dir).join("clickhouse-deletions.json");
+    let file = saved_file(node);
     in_time("the file of pending deletions", async {
         while file.exists() != is_saved {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -153,7 +157,7 @@ async fn a_deletion_outlasts_an_outage_and_a_restart_without_help_from_the_shard
     until_number(&server, EVENTS, 100).await;
     clickhouse.kill();
     node.restart_with(|_| {}).await;
-    let in_the_way = Path::new(&node.config.node.data_dir).join("clickhouse-deletions.json.tmp");
+    let in_the_way = saved_file(&node).with_extension("json.tmp");
     std::fs::create_dir(&in_the_way).expect("creates");
     delete_purchases(&node).await;
     let warnings =
@@ -161,6 +165,8 @@ async fn a_deletion_outlasts_an_outage_and_a_restart_without_help_from_the_shard
     until_warning(&node, &warnings).await;
     std::fs::remove_dir(in_the_way).expect("removes");
     until_saved(&node, true).await;
+    // The node writes it again, at the latest when it stops.
+    std::fs::remove_file(saved_file(&node)).expect("deletes");
     node.stop().await;
     clickhouse.restart().await;
     // Without the export of events, nobody asks the shard what it has deleted.

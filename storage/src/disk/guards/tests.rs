@@ -53,6 +53,10 @@ impl Site {
         log.inspect(|log| log.wal.guard_with(&self.guards))
     }
 
+    fn top_files(&self) -> Arc<TopFiles> {
+        TopFiles::new(Arc::new(RealDisk), &self.data, Some(&self.guards))
+    }
+
     fn warnings(&self) -> String {
         self.guards.warnings().join("\n")
     }
@@ -210,4 +214,43 @@ fn a_log_that_has_stopped_is_put_back_but_does_not_open_before_it_is_complete() 
     fs::remove_dir_all(&dir).unwrap();
     wal.put_back_deleted();
     assert_eq!(site.log().unwrap().wal.read(0, 1..99).unwrap().len(), 30);
+}
+
+#[test]
+fn top_files_come_back_as_their_owners_left_them() {
+    let large = top_files::MEMORY_BYTES_MAX + 1;
+    for (len, guards) in [(3, 100), (large, 100), (large, 0)] {
+        let (site, content) = (Site::with_guards(guards), |byte: u8| vec![byte; len]);
+        let files = site.top_files();
+        fs::write(site.data.join("read"), content(1)).unwrap();
+        files.remember(&["read", "never"]);
+        for (name, byte) in [("new", 2), ("new", 3), ("removed", 4), ("from", 5), ("to", 6)] {
+            files.replace(name, &content(byte)).unwrap();
+        }
+        fs::remove_dir_all(&site.data).unwrap();
+        assert!(files.exists("new") && files.read("new").unwrap() == content(3));
+        files.replace("later", &content(7)).unwrap();
+        files.remove("removed").unwrap();
+        files.rename("from", "to").unwrap();
+
+        for _ in 0..2 {
+            fs::remove_dir_all(&site.data).unwrap();
+            files.put_back_deleted();
+            assert_eq!(RealDisk.list(&site.data).unwrap(), ["later", "new", "read", "to"]);
+            for (name, byte) in [("later", 7), ("new", 3), ("read", 1), ("to", 5)] {
+                assert!(fs::read(site.data.join(name)).unwrap() == content(byte), "{name}");
+            }
+        }
+        assert!(!site.warnings().contains("is missing"), "{}", site.warnings());
+    }
+}
+
+#[test]
+fn a_large_top_file_that_was_overwritten_does_not_come_back() {
+    let (site, len) = (Site::with_guards(100), top_files::MEMORY_BYTES_MAX + 1);
+    let (files, path) = (site.top_files(), site.data.join("large"));
+    files.replace("large", &vec![1; len]).unwrap();
+    fs::write(&path, vec![2; len]).and_then(|()| fs::remove_file(&path)).unwrap();
+    files.put_back_deleted();
+    assert!(!path.exists() && site.warnings().contains("no intact copy"));
 }

@@ -1,9 +1,8 @@
 //! The state machine of the metadata group. Its state is small: a snapshot is all of it as JSON, in
 //! one file.
 
-use std::io;
 use std::panic::AssertUnwindSafe;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use tallymesh_replica::raft::{
 use tallymesh_replica::replicator::Committed;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::disk::{Disk, replace_file};
-use tallymesh_storage::guards::GuardedDir;
+use tallymesh_storage::guards::TopFiles;
 use tallymesh_storage::wal::LogRemains;
 use tokio::sync::watch;
 
@@ -87,8 +86,7 @@ fn decode(bytes: &[u8]) -> Result<MetaCommand, String> {
 /// The state machine of the metadata group. Cheap to clone; all clones share the state.
 #[derive(Clone)]
 pub struct MetaMachine {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    files: Arc<TopFiles>,
     blocking: Blocking,
     stop: StopReason,
     position: Arc<parking_lot::Mutex<SnapshotPosition>>,
@@ -105,16 +103,15 @@ impl MetaMachine {
     /// # Errors
     /// Fails if the file cannot be read or has an unsupported format.
     pub fn open(
-        disk: Arc<dyn Disk>,
-        dir: PathBuf,
+        files: Arc<TopFiles>,
         blocking: Blocking,
         stop: StopReason,
         durable: watch::Sender<Option<u64>>,
     ) -> Result<Self, StorageError> {
-        let path = dir.join(NAME);
+        let path = files.path(NAME);
         let mut current = None;
-        let (position, state) = if disk.exists(&path) {
-            let bytes = disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
+        let (position, state) = if files.exists(NAME) {
+            let bytes = files.read(NAME).map_err(|e| StorageError::io("read", &path, e))?;
             let file = read(&path, &bytes)?;
             durable.send_replace(file.position.last_log_id.map(|id| id.index));
             current = Some(ShardSnapshot::describe(&file.position, bytes));
@@ -123,8 +120,7 @@ impl MetaMachine {
             (SnapshotPosition::default(), MetaState::default())
         };
         Ok(Self {
-            disk,
-            dir,
+            files,
             blocking,
             stop,
             position: Arc::new(parking_lot::Mutex::new(position)),
@@ -176,12 +172,12 @@ impl MetaMachine {
     /// The snapshot or an entry cannot be read.
     pub fn salvage(
         disk: Arc<dyn Disk>,
-        dir: PathBuf,
+        dir: &Path,
         remains: &LogRemains,
         group: ShardId,
     ) -> Result<(Arc<MetaState>, SalvagedLog), StorageError> {
         let (stop, durable) = (StopReason::new(group), watch::Sender::new(None));
-        let machine = Self::open(disk, dir, Blocking::Threads, stop, durable)?;
+        let machine = Self::open(TopFiles::new(disk, dir, None), Blocking::Threads, stop, durable)?;
         // Old settings could delete history, and an old list of members could hide a fleet.
         machine.check_reaches(remains.purged(group.0)).map_err(StorageError::Invalid)?;
         let log = SalvagedLog::new(remains, group, machine.position.lock().last_log_id);
@@ -265,26 +261,18 @@ impl MetaMachine {
 
     async fn save(&self, file: File) -> Result<Snapshot<ShardRaft>, StorageError> {
         let json = file.encode()?;
-        let (disk, path, bytes) = (self.disk.clone(), self.dir.join(NAME), Bytes::from(json));
+        let (files, bytes) = (self.files.clone(), Bytes::from(json));
         let written = bytes.clone();
         let write = move || {
-            replace_file(&*disk, &path, &written).map_err(|e| StorageError::io("write", &path, e))
+            files
+                .replace(NAME, &written)
+                .map_err(|e| StorageError::io("write", files.path(NAME), e))
         };
         self.blocking.run(write).await.map_err(StorageError::Invalid)??;
         let snapshot = ShardSnapshot::describe(&file.position, bytes);
         *self.current.lock() = Some(snapshot.clone());
         self.durable.send_replace(file.position.last_log_id.map(|id| id.index));
         Ok(snapshot)
-    }
-
-    /// Writes the file again if another program has deleted it.
-    pub(super) async fn put_back(&self, dir: Arc<GuardedDir>) -> Result<(), (PathBuf, io::Error)> {
-        let _guard = self.save_lock.lock().await;
-        let json = self.current.lock().as_ref().map(|current| current.snapshot.manifest.clone());
-        let Some(json) = json else { return Ok(()) };
-        let written = self.blocking.run(move || dir.put_back_small(NAME, &json)).await;
-        let written = written.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-        written.map_err(|error| (self.dir.join(NAME), error))
     }
 
     /// Wakes a log purge that is waiting for a snapshot that will never come. Otherwise shutdown
@@ -358,7 +346,7 @@ impl RaftStateMachine<ShardRaft> for MetaMachine {
         snapshot: Box<ShardSnapshot>,
     ) -> Result<(), RaftStorageError> {
         let _guard = self.save_lock.lock().await;
-        let file = read(&self.dir.join(NAME), &snapshot.manifest).map_err(|e| self.failed(&e))?;
+        let file = read(&self.files.path(NAME), &snapshot.manifest).map_err(|e| self.failed(&e))?;
         if file.position.last_log_id != meta.last_log_id {
             return Err(self.failed(&StorageError::Invalid(
                 "a metadata snapshot ends at another log entry than announced".to_owned(),
@@ -459,12 +447,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_received_snapshot_that_does_not_fit_stops_the_group_only_for_a_while() {
-        let (disk, dir) = (SimDisk::new(), PathBuf::from("/meta"));
-        disk.create_dir_all(&dir).expect("a directory");
+        let (disk, dir) = (SimDisk::new(), Path::new("/meta"));
+        disk.create_dir_all(dir).expect("a directory");
         let (stop, durable) = (StopReason::new(ShardId(0)), watch::Sender::new(None));
+        let files = TopFiles::new(Arc::new(disk.clone()), dir, None);
         let mut machine =
-            MetaMachine::open(Arc::new(disk.clone()), dir, Blocking::Inline, stop.clone(), durable)
-                .expect("opens");
+            MetaMachine::open(files, Blocking::Inline, stop.clone(), durable).expect("opens");
         let Snapshot { meta, snapshot } = machine.build_snapshot().await.expect("written");
         disk.set_capacity(Some(0));
         assert!(machine.install_snapshot(&meta, snapshot.clone()).await.is_err());

@@ -80,8 +80,8 @@ async fn a_burst_of_metadata_changes_is_refused_only_after_one_has_timed_out() {
     let (supervisor, blocking) = (Supervisor::start("node"), Blocking::Threads);
     let (local, _log) =
         LocalShards::open(options.local(blocking, 1 << 20), &supervisor).expect("a log");
-    let (disk, wal) = (options.disk.clone(), local.log().clone());
-    let storage = MetaStorage { disk, dir: dir.path().to_owned(), wal, blocking };
+    let (files, wal) = (local.top_files().clone(), local.log().clone());
+    let storage = MetaStorage { files, wal, blocking };
     let meta = MetaGroup::open(1, storage, Alone).await.expect("opens");
     let voter = |member: u64| BTreeMap::from([(member, Peer::default())]);
     meta.initialize(voter(1)).await.expect("initializes");

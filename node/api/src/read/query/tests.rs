@@ -44,8 +44,7 @@ async fn node() -> Node {
     )
     .expect("opens");
     letters.begin_writing(()).expect("a thread");
-    let history =
-        History::open(&config, dir.path(), machine.disk.clone(), &router).expect("no store");
+    let history = History::open(&config, &router).expect("no store");
     let tables = Tables::new(history.clone(), router.clone(), dir.path(), []);
     let current = Current::new(history, router.clone(), dir.path());
     Node {

@@ -5,14 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tallymesh_clickhouse::events::deletions::{DeletionLog, EventSet};
 use tallymesh_protocol::hash::text_hash;
-use tallymesh_storage::disk::{Disk, replace_file};
+use tallymesh_storage::guards::TopFiles;
 
 const NAME: &str = "clickhouse-deletions.json";
 const VERSION: u32 = 1;
@@ -37,8 +36,8 @@ pub(super) struct SavedDeletions {
 
 impl SavedDeletions {
     /// Continues with what was pending before a restart.
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, cluster_id: &str) -> Self {
-        let files = Files { disk, dir: data_dir.to_owned(), cluster_id: cluster_id.to_owned() };
+    pub fn open(top: Arc<TopFiles>, cluster_id: &str) -> Self {
+        let files = Files { top, cluster_id: cluster_id.to_owned() };
         let (log, spilled, mirrored) = Default::default();
         let saved = Self { log, spilled, mirrored, files };
         // If this fails, `sync` tries again and reports why.
@@ -49,7 +48,7 @@ impl SavedDeletions {
     /// Reads all files, and returns the contents of the mirror.
     fn load(&self) -> io::Result<Arc<EventSet>> {
         let number_of = |name: &str| name.strip_prefix(NAME)?.strip_prefix('.')?.parse().ok();
-        for name in self.files.disk.list(&self.files.dir)? {
+        for name in self.files.top.disk().list(self.files.top.dir())? {
             if let Some(number) = number_of(&name) {
                 // An unreadable one is tried again when it is due.
                 let count = self.files.read(&name).map_or(0, |events| events.count());
@@ -122,8 +121,7 @@ fn give_up(file: &str, error: &io::Error) -> Arc<EventSet> {
 }
 
 struct Files {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    top: Arc<TopFiles>,
     cluster_id: String,
 }
 
@@ -134,12 +132,12 @@ impl Files {
 
     /// A missing or damaged file counts as empty.
     fn read(&self, name: &str) -> io::Result<Arc<EventSet>> {
-        let path = self.dir.join(name);
-        if !self.disk.exists(&path) {
+        if !self.top.exists(name) {
             return Ok(Arc::default());
         }
+        let path = self.top.path(name);
         let named = |error| io::Error::other(format!("cannot read {}: {error}", path.display()));
-        let json = self.disk.read(&path).map_err(named)?;
+        let json = self.top.read(name).map_err(named)?;
         Ok(self.decode(&json).unwrap_or_else(|error| give_up(name, &error)))
     }
 
@@ -158,41 +156,38 @@ impl Files {
     fn make_mirror(&self, name: &str) -> io::Result<Arc<EventSet>> {
         let events = self.read(name)?;
         if events.is_empty() {
-            self.remove(name)?;
-            self.remove(NAME)?;
+            self.top.remove(name)?;
+            self.top.remove(NAME)?;
         } else {
-            self.disk.rename(&self.dir.join(name), &self.dir.join(NAME))?;
+            self.top.rename(name, NAME)?;
         }
         Ok(events)
     }
 
     fn write(&self, name: &str, events: Arc<EventSet>) -> io::Result<()> {
         if events.is_empty() {
-            return self.remove(name);
+            return self.top.remove(name);
         }
         let checksum = self.checksum(&events)?;
         let json = serde_json::to_vec(&Contents { format_version: VERSION, checksum, events })?;
-        replace_file(&*self.disk, &self.dir.join(name), &json)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        let path = self.dir.join(name);
-        if self.disk.exists(&path) { self.disk.remove(&path) } else { Ok(()) }
+        self.top.replace(name, &json)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use tallymesh_protocol::hash::ShardId;
     use tallymesh_protocol::replay::deleted::Numbers;
-    use tallymesh_storage::disk::RealDisk;
+    use tallymesh_storage::disk::{Disk, RealDisk};
 
     use super::*;
 
     const SHARD: ShardId = ShardId(1);
 
     fn open(data_dir: &Path, cluster_id: &str) -> SavedDeletions {
-        SavedDeletions::open(Arc::new(RealDisk), data_dir, cluster_id)
+        SavedDeletions::open(TopFiles::new(Arc::new(RealDisk), data_dir, None), cluster_id)
     }
 
     #[test]

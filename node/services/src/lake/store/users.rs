@@ -8,7 +8,6 @@
 //! unknown one is a stale copy, even if it was taken from a running node. It leaves that signature
 //! in place: then it stays stale across restarts, and the original does not become so.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::ONLY_NODE;
 use tallymesh_protocol::time::DAY_MS;
-use tallymesh_storage::disk::{Disk, replace_file, unless_missing};
+use tallymesh_storage::disk::unless_missing;
+use tallymesh_storage::guards::TopFiles;
 use tokio::sync::OnceCell;
 
 use super::client::Store;
@@ -45,8 +45,7 @@ const KEPT_SIGNATURES_MAX: usize = 64;
 pub struct StoreUsers {
     /// Identifies this process. It serves as the signature if none can be saved.
     run: u64,
-    disk: Arc<dyn Disk>,
-    path: PathBuf,
+    files: Arc<TopFiles>,
     saved: Mutex<Saved>,
     /// Set once `saved` has been read from the disk.
     loaded: OnceCell<()>,
@@ -136,17 +135,16 @@ fn notice_name(router: &ShardRouter) -> String {
 }
 
 impl StoreUsers {
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
-        let path = data_dir.join(SAVED_FILE);
+    pub fn open(files: Arc<TopFiles>) -> Self {
         let (saved, loaded, seen, has_signed) = Default::default();
-        Self { run: random(), disk, path, saved, loaded, seen, has_signed }
+        Self { run: random(), files, saved, loaded, seen, has_signed }
     }
 
     async fn load(&self) -> Result<(), String> {
-        let (disk, path) = (self.disk.clone(), self.path.clone());
-        let read = tokio::task::spawn_blocking(move || disk.read(&path)).await;
+        let (files, path) = (self.files.clone(), self.files.path(SAVED_FILE));
+        let read = tokio::task::spawn_blocking(move || files.read(SAVED_FILE)).await;
         let json = unless_missing(read.map_err(|error| error.to_string())?)
-            .map_err(|error| format!("cannot read {}: {error}", self.path.display()))?;
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         // A file that is lost or damaged can only make this directory count as stale.
         let saved = json.and_then(|json| serde_json::from_slice::<Saved>(&json).ok());
         *self.saved.lock() = saved.unwrap_or_default();
@@ -245,8 +243,8 @@ impl StoreUsers {
         let newest = (SAVED_TAG << RANDOM_BITS) | random();
         let next = saved.after(found, newest);
         let json = serde_json::to_vec(&next).ok()?;
-        let (disk, path) = (self.disk.clone(), self.path.clone());
-        let written = tokio::task::spawn_blocking(move || replace_file(&*disk, &path, &json));
+        let files = self.files.clone();
+        let written = tokio::task::spawn_blocking(move || files.replace(SAVED_FILE, &json));
         if let Err(error) = written.await.ok()? {
             tracing::debug!(%error, "cannot save this node's next signature for the history store");
             return None;

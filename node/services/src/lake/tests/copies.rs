@@ -9,6 +9,7 @@ use tallymesh_protocol::history::Move;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_replica::local::HistoryReader;
 use tallymesh_storage::disk::RealDisk;
+use tallymesh_storage::guards::TopFiles;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
@@ -63,7 +64,8 @@ impl Site {
     async fn start(&self, dir: &TempDir) -> Arc<History> {
         let mut config = Config::default();
         config.lake.url = self.store.path().display().to_string();
-        let opened = History::open(&config, dir.path(), Arc::new(RealDisk), &self.node.router);
+        let files = TopFiles::new(Arc::new(RealDisk), dir.path(), None);
+        let opened = History::open_in(&config, &files, &self.node.router);
         let history = opened.expect("opens");
         self.check(&history).await;
         history
@@ -121,6 +123,18 @@ async fn a_stale_copy_changes_nothing_until_it_is_accepted() {
     }
     assert!(is_stale(&*site.start(&second_copy).await), "the marker was for one copy");
     assert!(is_stale(&*site.start(&dir).await), "the original has been given up");
+    site.node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_is_no_copy_because_its_signatures_were_deleted_while_it_ran() {
+    let site = Site::new().await;
+    site.check(&site.node.history).await;
+    assert!(site.signature().starts_with("d15c00"));
+    std::fs::remove_file(site.node.dir.path().join(SAVED)).expect("deletes");
+    site.node.router.local().top_files().put_back_deleted();
+    assert!(!is_stale(&*site.start(&site.node.dir).await));
+    assert!(is_stale(&*site.start(&empty()).await));
     site.node.router.shutdown().await;
 }
 

@@ -85,8 +85,7 @@ async fn a_file_is_examined_again_after_a_change_of_retention_but_not_after_a_re
     node.send_saved(0).await;
     assert!(node.history.offload_raw_events(&node.router, SHARD, node.now_ms()).await);
     let reads_after_a_start = async || {
-        let (config, disk) = (Config::default(), Arc::new(RealDisk));
-        let history = History::open(&config, node.dir.path(), disk, &node.router).expect("opens");
+        let history = History::open(&Config::default(), &node.router).expect("opens");
         let mut reads = 0;
         while history.run_task(&node.router, SHARD, Task::RemoveExpiredEvents, node.now_ms()).await
         {

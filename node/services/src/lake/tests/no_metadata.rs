@@ -3,6 +3,7 @@
 use futures::FutureExt;
 use tallymesh_lake::events::columns::{Kind, Wanted};
 use tallymesh_replica::raft::RaftReplica;
+use tallymesh_storage::disk::RealDisk;
 
 use super::*;
 use crate::lake::columns;
