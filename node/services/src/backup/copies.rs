@@ -93,8 +93,9 @@ impl Index {
                     is_newest_whole |= age == 0 && manifest.missing().next().is_none();
                     index.add(manifest);
                 }
-                // After a change of the key, this is so until the old backups are pruned.
-                Ok(Err(_)) if is_newest_whole => {}
+                // After a change of the key there are many of these, so the search goes on. But
+                // that cannot be told from damage, and either way the backup may have the file.
+                Ok(Err(why)) if is_newest_whole => index.unread = index.unread.or(Some(why)),
                 Ok(Err(why)) | Err(why) => {
                     index.unread.get_or_insert(why);
                     failures += 1;

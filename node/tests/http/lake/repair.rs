@@ -243,6 +243,33 @@ async fn the_latest_raw_events_come_back_from_a_backup_that_has_them_in_other_fi
     assert_eq!(numbers_and_events(&node).await, before);
 }
 
+/// Checks that the first lost file is only given up without backups, and returns the refusal.
+#[cfg(feature = "lake")]
+async fn give_up_despite_backups(node: &TestNode) -> String {
+    let file = node.get("/v1/lake/lost").await.body["data"][0]["file"].take();
+    let refused = node.post_json("/v1/events/give-up", &json!({"file": file})).await;
+    assert!(refused.body.to_string().contains("--no-backup"), "{refused:?}");
+    let regardless = json!({"file": file, "give_up": true, "backup": ""});
+    let done = node.post_json("/v1/lake/repair", &regardless).await;
+    assert_eq!(done.body["outcome"], "given_up", "{done:?}");
+    refused.body.to_string()
+}
+
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_not_given_up_while_an_older_backup_cannot_be_read() {
+    let (backups, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    back_up(&node, json!({"url": backups.path()})).await;
+    let folder = backups.path().join("backups").join(node.node().app().router.cluster_id());
+    std::fs::write(folder.join("2000-01-01T00-00-00Z.json"), "damaged").expect("writes");
+    send(&node, 0, 600).await;
+    let _store = move_to_store(&mut node).await;
+    lose(&mut node, "events").await;
+    let why = give_up_despite_backups(&node).await;
+    assert!(why.contains("the backup 2000-01-01T00-00-00Z"), "{why}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn minutes_and_events_are_given_up_on_request_and_answers_say_so() {
     let Some(mut node) = sql::node(roomy).await else { return };
