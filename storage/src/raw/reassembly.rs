@@ -16,7 +16,8 @@ pub struct NeededRaw {
     pub file: FileRef,
     /// Its events, without those that have moved to history.
     pub(super) numbers: Range<u64>,
-    /// Arrival of the last one, UTC milliseconds.
+    /// Arrival of the file's first and last event, UTC milliseconds.
+    pub arrived_from_ms: i64,
     pub arrived_ms: i64,
 }
 
@@ -24,7 +25,16 @@ impl NeededRaw {
     /// Events below `first` are in history.
     pub(super) fn of(entry: &RawFileRef, first: u64) -> Self {
         let numbers = entry.first.max(first)..entry.end;
-        Self { file: entry.file.clone(), numbers, arrived_ms: entry.arrived_ms }
+        let (arrived_from_ms, arrived_ms) = (entry.arrived_from_ms, entry.arrived_ms);
+        Self { file: entry.file.clone(), numbers, arrived_from_ms, arrived_ms }
+    }
+
+    /// Whether a file of another snapshot has any of its events. After a restore other events get
+    /// the same numbers, but they arrive later.
+    pub fn overlaps(&self, other: &RawFileRef) -> bool {
+        self.numbers.start.max(other.first) < self.numbers.end.min(other.end)
+            && self.arrived_from_ms <= other.arrived_ms
+            && other.arrived_from_ms <= self.arrived_ms
     }
 
     /// The files of another snapshot that have its events, in order. Empty unless they have all.

@@ -171,3 +171,22 @@ fn a_file_is_reassembled_only_from_files_that_have_all_of_its_very_events() {
     assert_eq!(from(0, &[divided[1].clone(), divided[3].clone()]), None, "a gap");
     assert_eq!(from(0, &[file(0..12, 1)]), None, "other events got these numbers");
 }
+
+#[test]
+fn files_overlap_only_if_their_numbers_and_their_arrivals_do() {
+    let file = |first, end, arrived_from_ms, arrived_ms| RawFileRef {
+        file: FileRef { name: String::new(), bytes: 0, crc32: 0 },
+        first,
+        end,
+        arrived_from_ms,
+        arrived_ms,
+        from_ms: 0,
+        to_ms: 0,
+    };
+    let lost = NeededRaw::of(&file(10, 30, 100, 300), 15);
+    assert!(lost.overlaps(&file(0, 16, 0, 100)) && lost.overlaps(&file(29, 40, 300, 400)));
+    assert!(!lost.overlaps(&file(0, 15, 0, 150)), "those have moved to history");
+    assert!(!lost.overlaps(&file(30, 40, 300, 400)), "the next file");
+    assert!(!lost.overlaps(&file(10, 30, 0, 99)), "other events had these numbers");
+    assert!(!lost.overlaps(&file(10, 30, 301, 400)), "other events got these numbers");
+}

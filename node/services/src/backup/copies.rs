@@ -47,6 +47,8 @@ enum Known {
 
 /// A shard in one backup, as far as its raw events are concerned.
 struct RawSnapshot {
+    /// The id of the backup.
+    id: String,
     log_time_ms: i64,
     manifest: Vec<Piece>,
     /// The pieces of its files of raw events, by name.
@@ -66,6 +68,21 @@ impl RawSnapshot {
         }
         let of = of.clone();
         spawn_blocking(move || of.reassemble(&sources)).await.map_err(|panic| panic.to_string())
+    }
+
+    /// Whether an intact file of this snapshot has any events of a lost one.
+    async fn has_some(&self, vault: &Vault<'_>, of: &NeededRaw) -> Result<bool, String> {
+        let Some(manifest) = join(vault, &self.manifest).await? else { return Ok(false) };
+        let files = SnapshotContents::raw_files(&manifest).map_err(|error| error.to_string())?;
+        for source in files {
+            if of.overlaps(&source)
+                && let Some(pieces) = self.files.get(&source.file.name)
+                && join(vault, pieces).await?.is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -109,6 +126,7 @@ impl Index {
     }
 
     fn add(&mut self, manifest: Manifest) {
+        let id = manifest.id;
         for (shard, saved) in (0..).map(ShardId).zip(manifest.shards) {
             let mut files = BTreeMap::new();
             for SavedFile { file, pieces, stored } in saved.files {
@@ -121,12 +139,13 @@ impl Index {
                 self.files.entry(stored.map_or(beside, Known::Stored)).or_default().insert(pieces);
             }
             let (log_time_ms, manifest) = (saved.log_time_ms, saved.manifest);
-            let snapshot = RawSnapshot { log_time_ms, manifest, files };
+            let snapshot = RawSnapshot { id: id.clone(), log_time_ms, manifest, files };
             self.snapshots.entry(shard).or_default().push(snapshot);
         }
     }
 
-    /// The first intact copy of a file. An error means that there may be one that cannot be read now.
+    /// The first intact copy of a file. An error means that there may be one that cannot be read
+    /// now, or that there is a part of one.
     async fn find(
         &self,
         vault: &Vault<'_>,
@@ -158,7 +177,34 @@ impl Index {
                 break;
             }
         }
-        failures.pop().map_or(Ok(None), Err)
+        if let Some(why) = failures.pop() {
+            return Err(why);
+        }
+        if let Wanted::Own(own) = file {
+            self.check_no_part(vault, shard, own).await?;
+        }
+        Ok(None)
+    }
+
+    /// Checks that no backup has some events of a file. They cannot be put back without the others,
+    /// but an operator may want to rescue them before that backup is pruned.
+    async fn check_no_part(
+        &self,
+        vault: &Vault<'_>,
+        shard: ShardId,
+        own: &NeededRaw,
+    ) -> Result<(), String> {
+        let Some(snapshots) = self.snapshots.get(&shard) else { return Ok(()) };
+        for snapshot in snapshots {
+            if snapshot.log_time_ms >= own.arrived_from_ms && snapshot.has_some(vault, own).await? {
+                return Err(format!(
+                    "only some events of {} are in the backup {}: restore that elsewhere to read \
+                     them",
+                    own.file.name, snapshot.id
+                ));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -58,7 +58,7 @@ pub trait BackupCopies: Send + Sync {
     /// also be a file that was [reassembled](NeededRaw::reassemble).
     ///
     /// # Errors
-    /// There may be one, but the backups cannot be read now.
+    /// There may be one, but the backups cannot be read now. Or they have only some of its events.
     fn copy_of(&self, shard: ShardId, file: Wanted)
     -> BoxFuture<'_, Result<Option<Bytes>, String>>;
 }

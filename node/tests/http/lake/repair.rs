@@ -270,6 +270,29 @@ async fn a_file_is_not_given_up_while_an_older_backup_cannot_be_read() {
     assert!(why.contains("the backup 2000-01-01T00-00-00Z"), "{why}");
 }
 
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_not_given_up_while_a_backup_has_some_of_its_events() {
+    let (backups, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    send(&node, 0, 100).await;
+    node.save().await;
+    back_up(&node, json!({"url": backups.path()})).await;
+    let shard = node.dir().join("data/shards/0");
+    let first = files(&shard).into_iter().find(|path| path.to_string_lossy().contains("/events-"));
+    let first = first.expect("a file");
+    for from in (100..2_000).step_by(100).take_while(|_| first.exists()) {
+        send(&node, from, from + 100).await;
+        node.save().await;
+    }
+    assert!(!first.exists(), "it was merged");
+    node.stop().await;
+    flip(&shard, "/events-");
+    node.restart_with(|_| {}).await;
+    let why = give_up_despite_backups(&node).await;
+    assert!(why.contains("only some events"), "{why}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn minutes_and_events_are_given_up_on_request_and_answers_say_so() {
     let Some(mut node) = sql::node(roomy).await else { return };
