@@ -344,6 +344,16 @@ impl MetaState {
             .map_or_else(|| NodeName(member).to_string(), |member| member.name.clone())
     }
 
+    /// Like [`Self::name_of`], but marks a removed member, whose successor may have the same name.
+    pub fn label_of(&self, member: u64) -> String {
+        match self.members.get(&member) {
+            Some(former) if former.state == MemberState::Removed => {
+                format!("{} (removed)", former.name)
+            }
+            _ => self.name_of(member),
+        }
+    }
+
     pub fn is_active(&self, member: u64) -> bool {
         self.members.get(&member).is_some_and(|member| member.state == MemberState::Active)
     }

@@ -177,6 +177,15 @@ fn entries_are_written_in_a_format_that_every_member_reads() {
 }
 
 #[test]
+fn a_removed_member_is_shown_by_name_and_marked() {
+    let mut state = bootstrapped(3, 3, 1);
+    state
+        .apply(MetaCommand::SetMemberState { member: 2, state: MemberState::Removed })
+        .expect("a member");
+    assert_eq!([state.label_of(1), state.label_of(2)], ["n1", "n2 (removed)"]);
+}
+
+#[test]
 fn members_and_commands_of_older_builds_are_readable() {
     let old = r#"{"describe":{"member":{"node":"NODE","name":"n1","address":"127.0.0.1:1"}}}"#;
     let node = serde_json::to_string(&NodeId::from_member(1, 0)).expect("json");

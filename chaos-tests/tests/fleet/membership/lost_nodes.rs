@@ -227,11 +227,10 @@ async fn a_node_is_removed_when_nothing_is_lost_with_it() -> Result<()> {
     // Both remaining nodes are needed now, so neither can simply be removed.
     let settled = test.fleet.until("its copies are off the list", PATIENCE, async || {
         let cluster = test.fleet.cluster(0).await.map_err(|error| format!("{error:#}"))?;
-        if cluster["shards"].to_string().contains("n3") {
-            Err(cluster["shards"].to_string())
-        } else {
-            Ok(())
-        }
+        // Only the last failover may still name it.
+        let shards = cluster["shards"].to_string();
+        let others = shards.replace(r#""from":"n3 (removed)""#, "");
+        if others.contains("n3") { Err(shards) } else { Ok(()) }
     });
     settled.await?;
     test.fleet.nodes[2].wipe().await?;

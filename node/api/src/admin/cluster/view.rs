@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 use tallymesh_cluster::ClusterView;
-use tallymesh_cluster::meta::MemberState;
+use tallymesh_cluster::meta::{MemberState, MetaState};
 use tallymesh_protocol::hot::Width;
 use tallymesh_protocol::time::rfc3339;
 use tallymesh_replica::local::HistoryStatus;
@@ -248,7 +248,10 @@ struct ClusterNode {
 )]
 pub async fn get_cluster(State(app): State<AppState>) -> Json<Cluster> {
     Json(match app.router.cluster() {
-        Some(cluster) => of_cluster(&app, cluster.cluster_view().await),
+        Some(cluster) => {
+            let view = cluster.cluster_view().await;
+            of_cluster(&app, view, &cluster.state())
+        }
         None => single_node(&app),
     })
 }
@@ -298,11 +301,10 @@ fn single_node(app: &App) -> Cluster {
     }
 }
 
-fn of_cluster(app: &App, view: ClusterView) -> Cluster {
+fn of_cluster(app: &App, view: ClusterView, state: &MetaState) -> Cluster {
     let names: BTreeMap<u64, String> =
         view.nodes.iter().map(|node| (node.member, node.name.clone())).collect();
-    let name =
-        |member: &u64| names.get(member).cloned().unwrap_or_else(|| format!("{member:016x}"));
+    let name = |member: &u64| names.get(member).cloned().unwrap_or_else(|| state.label_of(*member));
     let node = |node: &tallymesh_cluster::ClusterNode| ClusterNode {
         name: node.name.clone(),
         id: node.id.clone(),
