@@ -81,9 +81,10 @@ impl KeysInUse {
     /// `None` if the shard has abandoned it.
     pub fn second_entry(self) -> Option<HistoryEntry> {
         let mut keys = self.is_recording.then(|| self.unused())?;
-        if keys.is_empty() {
+        // A damaged block may hide a key, which all replicas would then forget.
+        if keys.is_empty() || !self.used.is_intact() {
             // An empty list would start a recording. No key has this id.
-            keys.push(KeyId::MAX);
+            keys = vec![KeyId::MAX];
         }
         Some(self.entry(keys))
     }

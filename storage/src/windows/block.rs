@@ -9,6 +9,7 @@ pub(super) mod builder;
 pub(super) mod columns;
 pub(super) mod lists;
 pub(super) mod merged;
+pub(super) mod sources;
 pub(super) mod totals;
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tallymesh_protocol::time::Grain;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
 use columns::{ArchivedColumns, Columns, Identities, WindowWeights};
+use sources::{Checksum, Sources};
 use totals::Derived;
 
 pub(super) const BLOCK_MAGIC: [u8; 4] = *b"TMWN";
@@ -52,6 +54,8 @@ pub(super) struct Block {
     pub events: u64,
     /// Cached totals, shared with copies of this block elsewhere in memory.
     derived: Arc<Derived>,
+    /// The saved blocks that this one is, or was made of since it was last saved.
+    pub sources: Sources,
 }
 
 impl Block {
@@ -116,6 +120,7 @@ impl Block {
             windows: 0,
             events: 0,
             derived: Arc::default(),
+            sources: Sources::default(),
         };
         let columns = block.columns();
         let (first_ms, last_ms) = (columns.start_ms(0), columns.start_ms(columns.starts.len() - 1));
@@ -161,13 +166,14 @@ impl Block {
     ///
     /// # Errors
     /// Fails if the bytes have the wrong length or alignment.
-    pub fn moved_to(&self, bytes: Bytes) -> Result<Self, BlockError> {
+    pub fn moved_to(&self, bytes: Bytes, checksum: &Arc<Checksum>) -> Result<Self, BlockError> {
         if bytes.len() != self.bytes.len() || !(bytes.as_ptr() as usize).is_multiple_of(BLOCK_ALIGN)
         {
             return Err(BlockError::Damaged("the block is not where it was written"));
         }
         let Self { grain, partition_ms, first_ms, last_ms, windows, events, .. } = *self;
         Ok(Self {
+            sources: Sources::saved(bytes.clone(), checksum.clone()),
             bytes,
             grain,
             partition_ms,

@@ -7,6 +7,7 @@ use super::OpenRow;
 use super::block::Block;
 use super::block::builder::BlockBuilder;
 use super::block::merged::Merged;
+use super::block::sources::Sources;
 
 /// Number of bits for a row's index in the sort key used for sealing.
 const INDEX_BITS: u32 = 26;
@@ -182,6 +183,8 @@ pub(super) fn merge_cut(
         }
     }
     made.push(builder.finish());
+    let sources = Sources::union(blocks.iter().map(|block| &block.sources));
+    made.iter_mut().for_each(|block| block.sources = sources.clone());
     made
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tallymesh_protocol::time::Grain;
 
 use super::block::Block;
+use super::block::sources::Checksum;
 use crate::files::FileRef;
 
 /// Minimum number of blocks to compact before they are rolled up. Merging them early only pays if
@@ -198,4 +199,5 @@ pub(super) struct Saved {
     pub(super) file: Arc<FileRef>,
     pub(super) offset: u64,
     pub(super) len: u64,
+    pub(super) checksum: Arc<Checksum>,
 }

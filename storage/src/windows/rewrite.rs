@@ -43,7 +43,9 @@ pub(super) fn without(
             has_rest = true;
         }
     }
-    has_rest.then(|| builder.finish())
+    let mut rest = has_rest.then(|| builder.finish())?;
+    rest.sources = block.sources.clone();
+    Some(rest)
 }
 
 impl Partition {

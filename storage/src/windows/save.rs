@@ -18,6 +18,7 @@ use tallymesh_protocol::time::{Grain, HOUR_MS};
 use tallymesh_protocol::weight::WEIGHT_MAX;
 
 use self::history::{HistoryManifest, load_history};
+use super::block::sources::{Checksum, Sources};
 use super::block::{BLOCK_ALIGN, Block, BlockError};
 use super::history::{Content, History, SavedList};
 use super::partition::{Partition, Saved, Stored, pick_tier};
@@ -258,8 +259,9 @@ impl WindowStore {
                         "the block belongs to another partition",
                     ));
                 }
+                let checksum = Checksum::of(file, offset, block.bytes());
                 let mut stored = store.store(block, rolled_up);
-                stored.saved = Some(Saved { file: file.clone(), offset, len });
+                stored.saved = Some(Saved { file: file.clone(), offset, len, checksum });
                 partition.blocks.push(stored);
             }
             if partition.blocks.is_empty()
@@ -377,7 +379,7 @@ impl WindowsSave {
     /// are rewritten, and so are many small files, to free space and limit the number of files.
     ///
     /// # Errors
-    /// I/O errors.
+    /// I/O errors, or damage in a saved block that was copied, merged or verified since.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<SavedWindows, StorageError> {
         let rewritten = self.files_to_rewrite();
         let mut places: Vec<Place> = Vec::new();
@@ -396,6 +398,10 @@ impl WindowsSave {
         for stored in self.partitions.iter().flat_map(|(.., blocks)| blocks) {
             match &stored.saved {
                 Some(place) if !rewritten.contains(&place.file.name) => {
+                    // Others who find damage leave it to the snapshot to stop the shard.
+                    if stored.block.sources.has_failed() {
+                        stored.block.sources.verify()?;
+                    }
                     let block = maps.next(&stored.block, place).transpose()?.map(Arc::new);
                     places.push(Place { id: stored.id, saved: place.clone(), block });
                 }
@@ -508,7 +514,7 @@ impl Maps {
         map: impl Fn(&FileRef, &[(u64, u64)]) -> Result<Vec<Bytes>, StorageError>,
     ) -> Result<Self, StorageError> {
         let mut wanted: BTreeMap<&str, (&FileRef, Parts)> = BTreeMap::new();
-        for Saved { file, offset, len } in places {
+        for Saved { file, offset, len, .. } in places {
             wanted.entry(&file.name).or_insert((file, Vec::new())).1.push((*offset, *len));
         }
         let maps = wanted
@@ -521,7 +527,7 @@ impl Maps {
     /// be mapped.
     fn next(&mut self, block: &Block, place: &Saved) -> Option<Result<Block, StorageError>> {
         let bytes = self.0.get_mut(&place.file.name)?.next()?;
-        Some(moved(block, &place.file, bytes, place.offset))
+        Some(moved(block, place, bytes))
     }
 }
 
@@ -538,33 +544,40 @@ fn write_blocks(
         offsets.push(out.len() as u64);
         out.extend_from_slice(stored.block.bytes());
     }
+    // After the copy, so that damage cannot come between the check and the use.
+    Sources::union(batch.iter().map(|stored| &stored.block.sources)).verify()?;
     // Blocks that move out of older files would otherwise be in memory twice until the commit.
     if batch.iter().any(|stored| stored.saved.is_some()) {
         files.release_mapped();
     }
     let file = Arc::new(files.write("blocks", &out)?);
-    drop(out);
     let parts: Parts = offsets
         .into_iter()
         .zip(batch)
         .map(|(offset, stored)| (offset, stored.block.bytes().len() as u64))
         .collect();
-    for ((stored, (offset, len)), bytes) in batch.iter().zip(&parts).zip(files.map(&file, &parts)?)
-    {
-        let block = Some(Arc::new(moved(&stored.block, &file, bytes, *offset)?));
-        places.push(Place {
-            id: stored.id,
-            saved: Saved { file: file.clone(), offset: *offset, len: *len },
-            block,
-        });
+    let saved = |&(offset, len): &(u64, u64)| {
+        let checksum =
+            Checksum::of(&file, offset, &out.as_slice()[offset as usize..][..len as usize]);
+        Saved { file: file.clone(), offset, len, checksum }
+    };
+    let saved: Vec<Saved> = parts.iter().map(saved).collect();
+    drop(out);
+    for ((stored, saved), bytes) in batch.iter().zip(saved).zip(files.map(&file, &parts)?) {
+        let block = Some(Arc::new(moved(&stored.block, &saved, bytes)?));
+        places.push(Place { id: stored.id, saved, block });
     }
     Ok(())
 }
 
 /// Returns the block backed by `bytes`, which were read from its position in a file.
-fn moved(block: &Block, file: &FileRef, bytes: Bytes, offset: u64) -> Result<Block, StorageError> {
-    block.moved_to(bytes).map_err(|_| {
-        StorageError::damaged(&file.name, offset, "the block is not where it was written")
+fn moved(block: &Block, place: &Saved, bytes: Bytes) -> Result<Block, StorageError> {
+    block.moved_to(bytes, &place.checksum).map_err(|_| {
+        StorageError::damaged(
+            &place.file.name,
+            place.offset,
+            "the block is not where it was written",
+        )
     })
 }
 

@@ -1,7 +1,11 @@
 //! Windows that leave in smaller pieces than whole partitions.
 
+use std::os::unix::fs::FileExt;
+
 use tallymesh_protocol::history::OfMetric;
 use tallymesh_protocol::log_format::FORMAT_HISTORY;
+use tallymesh_storage::disk::RealDisk;
+use tallymesh_storage::files::ShardFiles;
 use tallymesh_storage::shard::held::TableOf;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 
@@ -105,4 +109,45 @@ fn blocks_of_a_new_state_are_not_mistaken_for_those_of_the_old_one() {
     let of = TableOf::Windows(Grain::Minute);
     let [old, new] = [(); 2].map(|()| golden_shard().state.held(of).pieces());
     assert!(!old.is_empty() && old.iter().all(|old| new.iter().all(|new| old.id != new.id)));
+}
+
+#[test]
+fn a_block_that_was_damaged_on_the_disk_does_not_leave() {
+    const VALUE: f64 = 1_234.567_8;
+    let state = ShardState::new(ShardOptions { dedup_memory_bytes_max: 64 << 20 });
+    let mut shard = Shard { state, index: 0 };
+    let event = |n: u32| Event {
+        time_ms: T0 + i64::from(n % 90) * 60_000,
+        metric: 0,
+        country: None,
+        user: 1 + n,
+        value: (n == 0).then_some(VALUE),
+        weight: WEIGHT_ONE,
+    };
+    for first in (0..40_000u32).step_by(5_000) {
+        let events: Vec<Event> = (first..first + 5_000).map(event).collect();
+        shard.apply(&encode_batches(T0, &[batch(&events, first.into())]));
+    }
+    shard.run_maintenance(T0 + 3 * HOUR_MS);
+    let dir = tempfile::tempdir().expect("a directory");
+    let files = ShardFiles::open(Arc::new(RealDisk), dir.path()).expect("opens");
+    let saved = shard.state.save_plan().write(&files, b"").expect("saves");
+    shard.state.mark_saved(&saved);
+    let mut leaving = shard.state.leaving(0).expect("they are closed");
+    write_at_most(&mut leaving, SHARD, usize::MAX, true).expect("they are intact");
+
+    let names = RealDisk.list(dir.path()).expect("lists");
+    let name = names.iter().find(|name| name.starts_with("blocks-")).expect("was saved");
+    let bytes = std::fs::read(dir.path().join(name)).expect("reads");
+    assert!(bytes.len() > 256 << 10, "it is large enough to be mapped");
+    let at = bytes.windows(8).position(|word| word == VALUE.to_le_bytes()).expect("the sum");
+    let on_disk = std::fs::File::options().write(true).open(dir.path().join(name)).expect("opens");
+    on_disk.write_all_at(&[bytes[at] ^ 1], at as u64).expect("writes");
+
+    let Err(error) = write_at_most(&mut leaving, SHARD, usize::MAX, true) else {
+        panic!("the damage was written to a history file")
+    };
+    assert!(error.to_string().contains(name.as_str()) && leaving.windows.is_damaged(), "{error}");
+    let snapshot = shard.state.save_plan().write(&files, b"");
+    assert!(snapshot.is_err_and(|error| error.is_damage()), "the shard stops");
 }

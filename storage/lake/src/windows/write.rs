@@ -254,7 +254,7 @@ pub fn write_leaving(leaving: &LeavingShard, shard: ShardId) -> Result<Vec<Writt
 /// single block is only divided if `may_split` is set, because that needs a newer log format.
 ///
 /// # Errors
-/// As [`write()`].
+/// As [`write()`], or a block is damaged.
 pub fn write_at_most(
     leaving: &mut LeavingShard,
     shard: ShardId,
@@ -262,7 +262,10 @@ pub fn write_at_most(
     may_split: bool,
 ) -> Result<Vec<Written>, ParquetError> {
     loop {
-        let written = write_leaving(leaving, shard)?;
+        let written = write_leaving(leaving, shard);
+        // The files replace the blocks on all replicas. Damage may also be why writing failed.
+        leaving.windows.verify().map_err(|error| ParquetError::General(error.to_string()))?;
+        let written = written?;
         let bytes: usize = written.iter().map(|written| written.bytes.len()).sum();
         let windows = &mut leaving.windows;
         if bytes <= bytes_max || !(windows.halve() || (may_split && windows.halve_keys())) {

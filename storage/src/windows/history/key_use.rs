@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::windows::WindowStore;
 use crate::windows::block::Block;
+use crate::windows::block::sources::Sources;
 
 /// Everything that refers to keys, at one log index.
 pub struct KeyUse {
@@ -23,6 +24,12 @@ impl WindowStore {
 }
 
 impl KeyUse {
+    /// Whether all blocks are intact. Reads every byte of them. If they are not, the next snapshot
+    /// fails and names the file.
+    pub fn is_intact(&self) -> bool {
+        Sources::union(self.blocks.iter().map(|block| &block.sources)).verify().is_ok()
+    }
+
     /// For each key id, whether the key is in use. Reads every block.
     pub fn keys(&self) -> Vec<bool> {
         let mut used = Vec::new();

@@ -11,8 +11,10 @@ use tallymesh_protocol::history::{LEAVING_PARTITIONS_MAX, LeavingBlocks, Move};
 use tallymesh_protocol::time::{Grain, HOUR_MS, month_of};
 
 use super::fingerprint;
+use crate::StorageError;
 use crate::windows::WindowStore;
 use crate::windows::block::Block;
+use crate::windows::block::sources::Sources;
 use crate::windows::partition::{Partition, Stored};
 use crate::windows::rewrite::without;
 pub use rows::{LeavingRow, PlainRow, PlainValues};
@@ -227,6 +229,20 @@ impl Leaving {
         // The digest remains that of the whole block, which is what the replicas have.
         (*block, of.keys_below) = (Arc::new(half), Some(below));
         true
+    }
+
+    /// Verifies the saved blocks that these are, or were made of. Call it after writing files of
+    /// them, and before those are proposed.
+    ///
+    /// # Errors
+    /// Damage. The next snapshot of these blocks then fails, too.
+    pub fn verify(&self) -> Result<(), StorageError> {
+        Sources::union(self.blocks.iter().map(|block| &block.sources)).verify()
+    }
+
+    /// Whether [`Self::verify`] has failed. Reads nothing.
+    pub fn is_damaged(&self) -> bool {
+        self.blocks.iter().any(|block| block.sources.has_failed())
     }
 
     /// The log command that replaces the blocks by these files.

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use tallymesh_protocol::replay::Days;
 
 use super::*;
 
@@ -135,4 +136,65 @@ fn manifests_with_wrong_positions_are_refused() {
     broken(&|m| m.files[0].name = "gone".to_owned());
     let message = broken(&|m| m.version = 9);
     assert!(message.contains("version 9"), "{message}");
+}
+
+/// A store that was saved at `now_ms`, and whose first block has had a bit flipped since. The block
+/// is still well-formed, so only a checksum can tell.
+fn rotten(now_ms: i64, is_loaded: bool) -> (WindowStore, MemoryFiles) {
+    const VALUE: f64 = 1_234.567_8;
+    let mut store = WindowStore::new(settings());
+    store.append(T0, Row { value: VALUE, ..row(0, T0, 1) });
+    store.append(T0, row(1, T0, 2));
+    store.tick(now_ms);
+    let mut files = MemoryFiles { maps: Maps::Anew, ..MemoryFiles::default() };
+    let saved = save(&mut store, &mut files);
+    if is_loaded {
+        store = WindowStore::load(&saved.manifest, settings(), &files).expect("loads");
+    }
+    assert!(store.key_use().is_intact());
+    let mut bytes = files.files["blocks-0"].to_vec();
+    let at = bytes.windows(8).position(|word| word == VALUE.to_le_bytes()).expect("the sum");
+    bytes[at] ^= 1;
+    files.put("blocks-0", &bytes);
+    // This maps the file again, and reads nothing of it.
+    save(&mut store, &mut files);
+    (store, files)
+}
+
+fn assert_not_saved(store: &WindowStore, files: &mut MemoryFiles) {
+    let error = store.save_plan().write(files).err().expect("the damage is found");
+    assert!(error.is_damage() && error.to_string().contains("blocks-0"), "{error}");
+}
+
+#[test]
+fn what_was_merged_from_a_damaged_block_is_not_saved() {
+    for is_loaded in [false, true] {
+        let (mut store, mut files) = rotten(T0 + 10 * MINUTE_MS, is_loaded);
+        store.tick(T0 + 2 * HOUR_MS);
+        assert_eq!(store.stats().windows, [2, 2, 0], "the minutes are rolled up");
+        assert_not_saved(&store, &mut files);
+    }
+}
+
+#[test]
+fn the_rest_of_a_damaged_block_is_not_saved() {
+    let (mut store, mut files) = rotten(T0 + 10 * MINUTE_MS, false);
+    let days = [Days { from_ms: T0, to_ms: T0 + DAY_MS }];
+    store.take_out(&|key| key == 1, &days, &mut BTreeSet::new());
+    assert_not_saved(&store, &mut files);
+}
+
+#[test]
+fn a_damaged_block_is_not_copied_to_another_file() {
+    let (other, mut files) = rotten(T0 + 10 * MINUTE_MS, false);
+    let mut store = WindowStore::new(settings());
+    store.take_in(other, &mut BTreeSet::new());
+    assert_not_saved(&store, &mut files);
+}
+
+#[test]
+fn damage_that_a_search_for_keys_finds_fails_the_next_snapshot() {
+    let (store, mut files) = rotten(T0 + 10 * MINUTE_MS, false);
+    assert!(!store.key_use().is_intact());
+    assert_not_saved(&store, &mut files);
 }

@@ -111,15 +111,21 @@ impl History {
         let may_split = router.agreed().state().all_read(FORMAT_EARLY);
         let written = tokio::task::spawn_blocking(move || {
             let written = write_at_most(&mut leaving, shard, ENTRY_FILES_BYTES_MAX, may_split);
-            written.map(|written| (written, leaving))
+            (written, leaving)
         })
         .await;
         let (written, leaving) = match written {
-            Ok(Ok(written)) => written,
-            Ok(Err(error)) => {
+            Ok((Ok(written), leaving)) => (written, leaving),
+            Ok((Err(error), leaving)) => {
                 tracing::error!(
                     %shard, %error, "cannot move windows to a history file: writing failed"
                 );
+                if leaving.windows.is_damaged()
+                    && let Some(running) = router.local().shard(shard)
+                {
+                    // The snapshot fails, which stops the replica as damaged.
+                    running.parts.replica.trigger_snapshot();
+                }
                 return false;
             }
             // The task panicked, and the panic has been logged.
