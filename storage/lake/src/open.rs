@@ -41,8 +41,8 @@ pub trait OpenFile: Sized {
     fn decoded_bytes(&self) -> usize;
 }
 
-/// The open files of one kind.
-pub struct OpenCache<F>(Mutex<SizedLru<Arc<F>>>);
+/// The open files of one kind, each with the content that it reads from.
+pub struct OpenCache<F>(Mutex<SizedLru<(Arc<F>, Bytes)>>);
 
 impl<F> Default for OpenCache<F> {
     fn default() -> Self {
@@ -52,7 +52,19 @@ impl<F> Default for OpenCache<F> {
 
 impl<F: OpenFile> OpenCache<F> {
     pub fn get(&self, name: &str) -> Option<Arc<F>> {
-        self.0.lock().get(name).cloned()
+        self.0.lock().get(name).map(|(open, _)| open.clone())
+    }
+
+    /// Like [`Self::get`], but checks the digest again, and closes the file if it is damaged. A
+    /// mapped file may have changed since it was opened, which matters most to those who replace
+    /// it: their result gets a new digest.
+    pub fn get_verified(&self, file: &HistoryFile) -> Option<Arc<F>> {
+        let (open, content) = self.0.lock().get(&file.name).cloned()?;
+        if is_whole(file, &content) {
+            return Some(open);
+        }
+        self.forget(&file.name);
+        None
     }
 
     /// Opens a file with the given content. The file stays readable while it is in use, even after
@@ -67,11 +79,11 @@ impl<F: OpenFile> OpenCache<F> {
         if !is_whole(file, &bytes) {
             return Err(OpenError::Damaged(file.name.clone()));
         }
-        let open = Arc::new(F::decode(&file.name, bytes).map_err(|error| {
+        let open = Arc::new(F::decode(&file.name, bytes.clone()).map_err(|error| {
             OpenError::Unreadable { name: file.name.clone(), detail: error.to_string() }
         })?);
-        let bytes = file.bytes.min(F::CONTENT_BYTES_MAX) + open.decoded_bytes() as u64;
-        self.0.lock().insert(&file.name, open.clone(), bytes.max(FILE_BYTES_MIN));
+        let size = file.bytes.min(F::CONTENT_BYTES_MAX) + open.decoded_bytes() as u64;
+        self.0.lock().insert(&file.name, (open.clone(), bytes), size.max(FILE_BYTES_MIN));
         Ok(open)
     }
 

@@ -182,3 +182,21 @@ fn only_some_large_files_stay_open() {
     }
     assert_eq!(names.map(|name| open.get(name).is_some()), [false, true, true]);
 }
+
+#[test]
+fn an_open_file_that_was_damaged_on_the_disk_is_closed_when_it_is_verified() {
+    use std::os::unix::fs::FileExt;
+
+    let (open, (file, bytes)) = (OpenFiles::default(), one_file());
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("file");
+    // With the padding, it is large enough to be mapped.
+    let padded = [&bytes[..], &vec![0_u8; 2 << 20][..]].concat();
+    std::fs::write(&path, padded).expect("writes");
+    let mapped = tallymesh_storage::disk::RealDisk.read(&path).expect("maps");
+    open.open(&file, mapped.slice(..bytes.len())).expect("opens");
+    assert!(open.get_verified(&file).is_some());
+    let on_disk = std::fs::File::options().write(true).open(&path).expect("opens");
+    on_disk.write_all_at(&[bytes[8] ^ 1], 8).expect("writes");
+    assert!(open.get_verified(&file).is_none() && open.get(&file.name).is_none());
+}

@@ -1,6 +1,7 @@
 //! What a task can do in its turn: choose files, open them, and replace them.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -77,14 +78,19 @@ impl Turn<'_> {
         look(self.router, shard, chosen).await?
     }
 
-    /// Opens a file without waiting for the store.
+    /// Opens a file without waiting for the store. It is verified even if it was open already.
     pub async fn open<F: OpenFile + Send + Sync + 'static>(
         &self,
         cache: &Arc<OpenCache<F>>,
         kept: &Arc<KeptFile>,
     ) -> Result<Arc<F>, Stopped> {
-        if let Some(open) = cache.get(&kept.file.name) {
-            return Ok(open);
+        if cache.get(&kept.file.name).is_some() {
+            let cache = cache.clone();
+            let verified =
+                work_on(kept, move |kept| Ok::<_, Infallible>(cache.get_verified(&kept.file)));
+            if let Some(open) = verified.await? {
+                return Ok(open);
+            }
         }
         let open = self.history.opener(cache, kept);
         if !kept.is_stored() {
