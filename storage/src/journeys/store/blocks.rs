@@ -5,6 +5,7 @@
 //! little-endian), the directory as JSON with its length before it (LEB128), and the blocks
 //! ([`Run::to_stored`]).
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -47,6 +48,8 @@ pub(super) struct Block {
     pub entry: BlockEntry,
     content: Bytes,
     run: OnceLock<Option<NumberedRun>>,
+    /// Whether the content was damaged after it was first read.
+    has_changed: AtomicBool,
 }
 
 impl Block {
@@ -61,7 +64,11 @@ impl Block {
             bytes: content.len() as u64,
             crc32: crc32fast::hash(&content),
         };
-        Self { entry, content, run: OnceLock::new() }
+        Self::of(entry, content)
+    }
+
+    fn of(entry: BlockEntry, content: Bytes) -> Self {
+        Self { entry, content, run: OnceLock::new(), has_changed: AtomicBool::new(false) }
     }
 
     /// Rows and links together.
@@ -71,11 +78,25 @@ impl Block {
 
     /// The rows, or `None` if they are damaged. They are checked when they are first read.
     pub fn run(&self) -> Option<&NumberedRun> {
-        let open = || {
-            let is_whole = crc32fast::hash(&self.content) == self.entry.crc32;
-            is_whole.then(|| Run::from_stored(&self.content))?.map(NumberedRun::new)
-        };
+        if self.has_changed.load(Ordering::Relaxed) {
+            return None;
+        }
+        let open =
+            || self.is_whole().then(|| Run::from_stored(&self.content))?.map(NumberedRun::new);
         self.run.get_or_init(open).as_ref()
+    }
+
+    /// Whether the rows can be read and are still intact. They are read in place, so ask this
+    /// before making a new block of them, whose checksum would hide any damage.
+    pub fn verify(&self) -> bool {
+        if self.run.get().is_some() && !self.is_whole() {
+            self.has_changed.store(true, Ordering::Relaxed);
+        }
+        self.run().is_some()
+    }
+
+    fn is_whole(&self) -> bool {
+        crc32fast::hash(&self.content) == self.entry.crc32
     }
 }
 
@@ -174,7 +195,7 @@ fn blocks_in(file: &Bytes) -> Option<Vec<Arc<Block>>> {
     }
     let block = |entry: BlockEntry| {
         let content = file.slice_ref(rest.split_off(..usize::try_from(entry.bytes).ok()?)?);
-        Some(Arc::new(Block { entry, content, run: OnceLock::new() }))
+        Some(Arc::new(Block::of(entry, content)))
     };
     serde_json::from_slice::<Vec<BlockEntry>>(directory).ok()?.into_iter().map(block).collect()
 }

@@ -195,6 +195,7 @@ impl Compaction<'_> {
                 packer.dropped.insert(Arc::as_ptr(block));
             } else if let Some(run) = may_change.then(|| block.run()).flatten()
                 && (has_expired || removals.touches(&run.1))
+                && block.verify()
             {
                 let mut days = Days::default();
                 pour(&run.1, &mut Sieve { to: &mut days, removals, table, gone_ms, order: 0 });
@@ -224,7 +225,7 @@ impl Compaction<'_> {
             let chosen =
                 if *merged_rows < SNAPSHOT_ROWS_MAX { choose(&sizes, is_settled) } else { 0..0 };
             // A damaged block stays as it is.
-            if blocks[chosen.clone()].iter().all(|(block, _)| block.run().is_some()) {
+            if blocks[chosen.clone()].iter().all(|(block, _)| block.verify()) {
                 let mut days = Days::default();
                 for (block, is_new) in blocks.drain(chosen) {
                     block.run().into_iter().for_each(|run| pour(&run.1, &mut days));
@@ -276,7 +277,51 @@ fn choose(sizes: &[u64], is_settled: bool) -> std::ops::Range<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+    use crate::disk::RealDisk;
+    use crate::files::ShardFiles;
+
+    #[test]
+    fn a_block_that_was_damaged_after_its_first_read_is_not_merged() {
+        const DAY: i64 = 20_454;
+        let block = |first: u64| {
+            let mut rows = RunBuilder::default();
+            for n in first..first + 40_000 {
+                let person = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 2;
+                rows.push(person, false, DAY * DAY_MS + n as i64, 0);
+            }
+            Arc::new(Block::new("default", Period::Day(DAY), rows.build()))
+        };
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut files = ShardFiles::open(Arc::new(RealDisk), dir.path()).expect("opens");
+        let old = BlockFile::write(&[block(1), block(50_000)], &mut files).expect("writes");
+        assert!(files.is_mapped(&old.entry.file));
+        let first = old.blocks.as_ref().expect("can be read")[0].clone();
+        assert!(first.run().is_some());
+
+        let (path, at) = (dir.path().join(&old.entry.file.name), old.entry.file.bytes / 4);
+        let flipped = std::fs::read(&path).expect("reads")[at as usize] ^ 1;
+        let on_disk = std::fs::File::options().write(true).open(&path).expect("opens");
+        on_disk.write_all_at(&[flipped], at).expect("writes");
+
+        let old = [Arc::new(old)];
+        let tables = Tables::from([("default".to_owned(), Table::default())]);
+        let compaction = Compaction {
+            files: &old,
+            reopened: HashSet::new(),
+            received: &[],
+            tables: &tables,
+            saved_tables: None,
+            gone_ms: 0,
+            now_ms: DAY * DAY_MS,
+            is_quiet: true,
+        };
+        let new = compaction.run(&mut files).expect("writes");
+        assert!(new.len() == 1 && Arc::ptr_eq(&new[0], &old[0]), "the file stays as it is");
+        assert!(first.run().is_none(), "queries fail instead of reading it");
+    }
 
     #[test]
     fn a_row_is_rewritten_a_few_times_and_a_period_has_few_blocks() {
