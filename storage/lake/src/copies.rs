@@ -105,7 +105,7 @@ impl Copies {
 /// each month. `typing` is for raw events, as in [`events::write_events`].
 ///
 /// # Errors
-/// The data of the shard cannot be read. Writing into memory cannot fail otherwise.
+/// The data of the shard cannot be read, or is damaged. Writing into memory cannot fail otherwise.
 pub fn write_copy(
     held: &HeldShard,
     shard: ShardId,
@@ -116,7 +116,10 @@ pub fn write_copy(
 ) -> Result<Vec<Written>, ParquetError> {
     let is_wanted = |of: &str| of == tenant;
     let written = match held.copy(pieces) {
-        Copying::Windows(leaving) => write::write_some(&leaving, shard, packing, is_wanted),
+        Copying::Windows(leaving) => {
+            let written = write::write_some(&leaving, shard, packing, is_wanted);
+            write::verify_sources(&leaving).and(written)
+        }
         Copying::Events(raw, pieces) => {
             let about = events::About { shard, applied_index: held.applied_index, packing };
             events::write_some(about, typing, is_wanted, |each| raw.read(pieces, each))

@@ -10,6 +10,7 @@ use tallymesh_storage::shard::held::TableOf;
 use tallymesh_storage::shard::history::{EarlyStep, LeavingShard};
 
 use super::*;
+use crate::copies::write_copy;
 use crate::windows::write::write_at_most;
 
 /// Moves as much of a selection as fits into `bytes_max`. Returns the size of the files.
@@ -148,6 +149,11 @@ fn a_block_that_was_damaged_on_the_disk_does_not_leave() {
         panic!("the damage was written to a history file")
     };
     assert!(error.to_string().contains(name.as_str()) && leaving.windows.is_damaged(), "{error}");
+    let held = shard.state.held(TableOf::Windows(Grain::Minute));
+    let (pieces, typing) =
+        (held.pieces().iter().map(|of| of.id).collect(), &mut Default::default());
+    let copy = write_copy(&held, SHARD, "default", Some(&pieces), typing, crate::Packing::Small);
+    assert!(copy.is_err(), "nor does it get into an open table");
     let snapshot = shard.state.save_plan().write(&files, b"");
     assert!(snapshot.is_err_and(|error| error.is_damage()), "the shard stops");
 }

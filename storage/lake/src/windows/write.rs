@@ -263,15 +263,19 @@ pub fn write_at_most(
 ) -> Result<Vec<Written>, ParquetError> {
     loop {
         let written = write_leaving(leaving, shard);
-        // The files replace the blocks on all replicas. Damage may also be why writing failed.
-        leaving.windows.verify().map_err(|error| ParquetError::General(error.to_string()))?;
-        let written = written?;
+        let written = verify_sources(leaving).and(written)?;
         let bytes: usize = written.iter().map(|written| written.bytes.len()).sum();
         let windows = &mut leaving.windows;
         if bytes <= bytes_max || !(windows.halve() || (may_split && windows.halve_keys())) {
             return Ok(written);
         }
     }
+}
+
+/// Checks the blocks that files were just written of, whose digests would hide any damage. That may
+/// also be why writing failed.
+pub(crate) fn verify_sources(leaving: &LeavingShard) -> Result<(), ParquetError> {
+    leaving.windows.verify().map_err(|error| ParquetError::General(error.to_string()))
 }
 
 /// Like `write_leaving`, but only for the tenants that `is_wanted` accepts.
