@@ -100,7 +100,6 @@ impl DeadLetters {
     /// # Errors
     /// I/O errors, or a file that is not a dead-letter store; the error names the file.
     pub fn open(dir: &Path, limits: DeadLetterLimits) -> Result<Self, StorageError> {
-        std::fs::create_dir_all(dir).map_err(|e| StorageError::io("creating", dir, e))?;
         let path = dir.join("dead-letters.redb");
         let shared = Arc::new(Shared {
             store: RwLock::new(None),
@@ -244,6 +243,9 @@ impl Shared {
     fn open_into(&self, slot: &mut Option<Store>) -> Result<(), StorageError> {
         // Drop the old handle first, because it holds the file lock.
         *slot = None;
+        if let Some(dir) = self.path.parent() {
+            std::fs::create_dir_all(dir).map_err(|e| StorageError::io("creating", dir, e))?;
+        }
         let store = Store::open(&self.path)?;
         self.publish(store.totals());
         *slot = Some(store);
@@ -292,7 +294,13 @@ impl Shared {
 
     fn write(&self, group: Vec<Request>) {
         let result = (|| {
-            if self.store.read().is_none() {
+            // New letters would go into the deleted file, and be lost with it.
+            let is_deleted = matches!(self.path.try_exists(), Ok(false));
+            if is_deleted {
+                let file = self.path.display();
+                tracing::warn!(%file, "another program has deleted the dead letters");
+            }
+            if is_deleted || self.store.read().is_none() {
                 self.reopen()?;
             }
             self.read(|store| store.write(&group, self.limits))

@@ -237,3 +237,16 @@ fn damaged_records_are_skipped_not_fatal() {
         assert_eq!(NewLetter::decode(bytes), None);
     }
 }
+
+#[test]
+fn letters_that_come_after_the_directory_was_deleted_are_kept() {
+    let parent = tempfile::tempdir().expect("a directory");
+    let dir = parent.path().join("letters");
+    let store = open(&dir, ROOMY).expect("opens");
+    add(&store, vec![letter(1, b"{}")]).expect("stored");
+    std::fs::remove_dir_all(&dir).expect("deletes");
+    add(&store, vec![letter(2, b"{}")]).expect("stored");
+    store.close();
+    let kept = open(&dir, ROOMY).and_then(|store| store.list(&Tenant::default(), None, 10));
+    assert_eq!(indexes(&kept.expect("lists")), [2]);
+}
