@@ -2,6 +2,7 @@
 //! ClickHouse.
 
 mod backups;
+mod block_damage;
 mod clickhouse;
 mod lost_files;
 mod object_store;

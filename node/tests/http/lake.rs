@@ -8,6 +8,7 @@ mod erasure;
 mod exceptions;
 mod expiry;
 mod limits;
+mod open_damage;
 pub mod repair;
 mod small_files;
 #[cfg(feature = "lake")]

@@ -91,4 +91,11 @@ impl<F: OpenFile> OpenCache<F> {
     pub fn forget(&self, name: &str) {
         self.0.lock().remove(name);
     }
+
+    /// Closes all files.
+    pub fn clear(&self) {
+        // They are unmapped without the lock.
+        let closed = std::mem::replace(&mut *self.0.lock(), SizedLru::new(OPEN_BYTES_MAX));
+        drop(closed);
+    }
 }

@@ -82,7 +82,7 @@ impl KeysInUse {
     pub fn second_entry(self) -> Option<HistoryEntry> {
         let mut keys = self.is_recording.then(|| self.unused())?;
         // A damaged block may hide a key, which all replicas would then forget.
-        if keys.is_empty() || !self.used.is_intact() {
+        if keys.is_empty() || self.used.verify().is_err() {
             // An empty list would start a recording. No key has this id.
             keys = vec![KeyId::MAX];
         }

@@ -7,7 +7,7 @@
 mod deleted;
 mod remote;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -151,7 +151,6 @@ pub struct Current {
     /// read.
     number: AtomicU64,
     shards: Mutex<BTreeMap<(TableName, ShardId), OfShard>>,
-    checked: Mutex<HashSet<String>>,
     /// The latest downloads. SQL reads a file in several parts, and a small `lake.warm` may drop it
     /// between them.
     downloaded: Mutex<SizedLru<Bytes>>,
@@ -217,7 +216,6 @@ impl Current {
             dir,
             number: AtomicU64::new(0),
             shards: Mutex::default(),
-            checked: Mutex::default(),
             downloaded: Mutex::new(SizedLru::new(DOWNLOADED_BYTES_MAX)),
             loans: Mutex::default(),
             remote_reads: Semaphore::new(REMOTE_READS_MAX),
@@ -469,12 +467,12 @@ impl Current {
         }
     }
 
-    /// Reads a file, verifying its checksum only the first time.
+    /// Reads a file, verifying its checksum only the first time after each audit.
     async fn content(&self, kept: &KeptFile) -> Result<Bytes, String> {
         if let Some(content) = self.downloaded.lock().get(&kept.file.name) {
             return Ok(content.clone());
         }
-        let was_checked = self.checked.lock().contains(&kept.file.name);
+        let was_checked = self.history.checked_for_sql.lock().contains(&kept.file.name);
         let (own, history) = (kept.clone(), self.history.clone());
         let read = move || own.content().or_else(|| history.store.as_ref()?.kept(&own.file));
         let here = tokio::task::spawn_blocking(read).await.ok().flatten();
@@ -490,7 +488,7 @@ impl Current {
         if here.is_some_and(|here| here != content) {
             return Ok(content);
         }
-        let mut checked = self.checked.lock();
+        let mut checked = self.history.checked_for_sql.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();
         }

@@ -89,10 +89,15 @@ impl Block {
     /// Whether the rows can be read and are still intact. They are read in place, so ask this
     /// before making a new block of them, whose checksum would hide any damage.
     pub fn verify(&self) -> bool {
+        self.verify_if_open();
+        self.run().is_some()
+    }
+
+    /// Has [`Self::run`] fail from now on if the rows were damaged after they were first read.
+    pub fn verify_if_open(&self) {
         if self.run.get().is_some() && !self.is_whole() {
             self.has_changed.store(true, Ordering::Relaxed);
         }
-        self.run().is_some()
     }
 
     fn is_whole(&self) -> bool {

@@ -31,7 +31,11 @@ pub struct JourneysManifest {
 
 impl JourneysManifest {
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
-        self.blocks.iter().map(|entry| &entry.file).chain([&self.kinds, &self.outbox])
+        self.files_of_rows().chain([&self.kinds, &self.outbox])
+    }
+
+    pub fn files_of_rows(&self) -> impl Iterator<Item = &FileRef> {
+        self.blocks.iter().map(|entry| &entry.file)
     }
 
     /// Ends the hold under which a backup took the snapshot.
@@ -131,6 +135,12 @@ impl JourneyStore {
 }
 
 impl JourneysSave {
+    /// Verifies the blocks that queries have read, so that they stop reading damaged ones.
+    pub fn verify_open_blocks(&self) {
+        let blocks = self.files.iter().filter_map(|file| file.blocks.as_ref()).flatten();
+        blocks.for_each(|block| block.verify_if_open());
+    }
+
     fn encoded_kinds(&self) -> Vec<u8> {
         let mut out = KINDS_BEGINNING.to_vec();
         kinds::encode(&self.tables, &mut out);

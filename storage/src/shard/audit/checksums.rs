@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 
 use tallymesh_protocol::query::audit::{Difference, Layer};
 
-use super::{CopyAudit, FILES_ADVICE, HISTORY_ADVICE, Unknown};
+use super::{CopyAudit, FILES_ADVICE, HISTORY_ADVICE, ROWS_ADVICE, Unknown};
 use crate::files::{ImmutableFiles, ShardFiles};
+use crate::journeys::JourneysManifest;
 use crate::shard::snapshot::manifest::Manifest;
 
 /// Adds the results for the files of `manifest` to `found`. A file that a later snapshot has
@@ -25,6 +26,8 @@ pub(super) fn verify(
     let history = manifest.windows.history.contents();
     let history: BTreeSet<&str> =
         history.chain(manifest.raw.files()).map(|file| file.name.as_str()).collect();
+    let rows = manifest.journeys.iter().flat_map(JourneysManifest::files_of_rows);
+    let rows: BTreeSet<&str> = rows.map(|file| file.name.as_str()).collect();
     let (mut items, mut bytes, mut failed) = (0, 0, Vec::new());
     for file in manifest.files() {
         if should_stop() {
@@ -49,6 +52,8 @@ pub(super) fn verify(
     for (name, error) in failed.into_iter().filter(|(name, _)| needed.contains(*name)) {
         let (layer, advice) = if history.contains(name) {
             (Layer::Warm, HISTORY_ADVICE)
+        } else if rows.contains(name) {
+            (Layer::Warm, ROWS_ADVICE)
         } else {
             (Layer::Snapshot, FILES_ADVICE)
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::StorageError;
 use crate::windows::WindowStore;
 use crate::windows::block::Block;
 use crate::windows::block::sources::Sources;
@@ -24,10 +25,12 @@ impl WindowStore {
 }
 
 impl KeyUse {
-    /// Whether all blocks are intact. Reads every byte of them. If they are not, the next snapshot
-    /// fails and names the file.
-    pub fn is_intact(&self) -> bool {
-        Sources::union(self.blocks.iter().map(|block| &block.sources)).verify().is_ok()
+    /// Reads every byte of all blocks.
+    ///
+    /// # Errors
+    /// Damage. The next snapshot then fails, too.
+    pub fn verify(&self) -> Result<(), StorageError> {
+        Sources::union(self.blocks.iter().map(|block| &block.sources)).verify()
     }
 
     /// For each key id, whether the key is in use. Reads every block.
