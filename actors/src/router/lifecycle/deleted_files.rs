@@ -45,7 +45,6 @@ pub(super) fn start(inner: &Arc<Inner>) {
     inner.services.supervisor.spawn(DELETED_FILES, move |mut context| {
         let router = router.clone();
         async move {
-            // The first check opens the guards of history.
             let mut pause = Duration::ZERO;
             while context.pause(pause).await {
                 // A check must not keep a router that was dropped from releasing its directory.

@@ -115,6 +115,17 @@ fn a_shard_gets_its_last_snapshot_back_again_and_again_and_nothing_older() {
 }
 
 #[test]
+fn history_is_guarded_from_the_moment_that_it_is_loaded() {
+    let site = Site::with_guards(100);
+    let saved = save(&site.shard(), 1, &["keys", "rollups", "events", "journeys"]);
+    let files = site.shard();
+    files.guard_loaded(saved.iter());
+    fs::remove_dir_all(files.dir()).unwrap();
+    files.put_back_deleted();
+    assert!(saved.iter().all(|file| files.read(file).is_ok()), "{}", site.warnings());
+}
+
+#[test]
 fn history_leaves_guards_for_vital_files_and_what_stays_missing_is_told() {
     let site = Site::with_guards(4);
     let files = site.shard();

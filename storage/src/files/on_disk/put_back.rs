@@ -85,7 +85,7 @@ impl ShardFiles {
     pub(super) fn guard(&self, file: FileRef) -> Result<FileRef, StorageError> {
         let path = self.dir.join(&file.name);
         let is_lost = |state: &mut State| {
-            self.add_guarded(state, &file, true);
+            self.add_guarded(state, &file);
             let is_lost = state.files[&file.name].guard.is_none() && !self.disk.exists(&path);
             // The attempt is worth repeating.
             state.put_back += u64::from(is_lost);
@@ -98,22 +98,20 @@ impl ShardFiles {
         Ok(file)
     }
 
-    /// Guards the files of a snapshot that was loaded. History may have thousands, which are left to
-    /// [`Self::put_back_deleted`] so that they do not delay the start.
+    /// Guards the files of a snapshot that was loaded or received.
     pub(crate) fn guard_loaded<'a>(&self, files: impl Iterator<Item = &'a FileRef>) {
         self.with_guarded(|state| {
             for file in files {
                 if !state.files.contains_key(&file.name) {
-                    self.add_guarded(state, file, worth(&file.name) == Worth::Vital);
+                    self.add_guarded(state, file);
                 }
             }
         });
     }
 
-    fn add_guarded(&self, state: &mut State, file: &FileRef, is_opened: bool) {
+    fn add_guarded(&self, state: &mut State, file: &FileRef) {
         let FileRef { ref name, bytes, crc32 } = *file;
-        let guard = is_opened.then(|| state.dir.guard(&self.dir.join(name), worth(name)));
-        let guard = guard.flatten().map(Arc::new);
+        let guard = state.dir.guard(&self.dir.join(name), worth(name)).map(Arc::new);
         state.files.insert(name.clone(), GuardedFile { bytes, crc32, guard });
     }
 
@@ -229,7 +227,7 @@ impl ShardFiles {
         let (committed, path) = (self.shared.committed.lock(), self.dir.join(name));
         let rename = || {
             self.disk.rename(&self.dir.join(&temporary), &path)?;
-            self.with_guarded(|state| self.add_guarded(state, file, true));
+            self.with_guarded(|state| self.add_guarded(state, file));
             io::Result::Ok(())
         };
         let renamed = committed.live.contains(name).then(rename).transpose();
