@@ -56,6 +56,8 @@ use replicas::{Member, Replicas, Slot};
 
 /// Maximum wait at shutdown for queued batches to become durable.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(20);
+/// How often that wait checks whether a shard still has a majority.
+const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(500);
 /// At a clean shutdown, a shard with more than this many bytes of log writes a snapshot, so that
 /// the next start does not have to replay the log.
 const END_SNAPSHOT_LOG_BYTES_MIN: u64 = 1 << 20;
@@ -121,6 +123,21 @@ struct Inner {
     removed: Mutex<RemovedReplicas>,
     /// Locked while replicas are opened or closed.
     replicas_lock: tokio::sync::Mutex<()>,
+}
+
+/// Waits until a shard has written its queued batches, or cannot. The last node of a fleet that is
+/// stopped as a whole would otherwise wait in vain.
+async fn drain(shard: &Shard, has_majority: &(dyn Fn(ShardId) -> bool + Sync)) {
+    let mut drained = std::pin::pin!(shard.drained());
+    while tokio::time::timeout(DRAIN_CHECK_EVERY, &mut drained).await.is_err() {
+        if !has_majority(shard.parts.id) {
+            tracing::warn!(
+                shard = %shard.parts.id,
+                "shutdown: no majority for queued batches; their clients got no acknowledgement"
+            );
+            return;
+        }
+    }
 }
 
 impl LocalShards {
@@ -302,9 +319,13 @@ impl LocalShards {
 
     /// Completes queued batches, writes snapshots where that is quick, and closes every replica.
     /// The log stays open, because the metadata group still writes to it.
-    pub async fn shutdown(&self, supervisor: &Supervisor) {
+    pub async fn shutdown(
+        &self,
+        supervisor: &Supervisor,
+        has_majority: &(dyn Fn(ShardId) -> bool + Sync),
+    ) {
         let running = self.running();
-        let drained = join_all(running.iter().map(|shard| shard.drained()));
+        let drained = join_all(running.iter().map(|shard| drain(shard, has_majority)));
         if tokio::time::timeout(DRAIN_TIME_MAX, drained).await.is_err() {
             tracing::warn!(
                 "shutdown: queued batches were not written in time; their clients got no \

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::SHARDS;
 use tokio::time::Instant;
 
@@ -55,6 +56,13 @@ impl ShardRouter {
         })
     }
 
+    /// Whether this node is connected to a majority of a shard's group.
+    fn has_majority(&self, shard: ShardId) -> bool {
+        let Some(cluster) = self.cluster() else { return true };
+        let replica = cluster.replica(shard);
+        replica.is_none_or(|replica| replica.group().has_majority(&cluster.connected()))
+    }
+
     /// Completes queued writes, writes snapshots where that is quick, and closes the log.
     /// Idempotent.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
@@ -72,7 +80,7 @@ impl ShardRouter {
                 // Stop the actors first, so that they open no more replicas.
                 cluster.stop_actors().await;
             }
-            self.local().shutdown(&services.supervisor).await;
+            self.local().shutdown(&services.supervisor, &|shard| self.has_majority(shard)).await;
             match self.cluster() {
                 Some(cluster) => cluster.shutdown().await,
                 None => self.inner.meta.shutdown().await,

@@ -133,7 +133,7 @@ async fn member_is_not_ready_before_its_replicas_are_open() {
     cluster.open_replicas().await;
     until("it is ready", || cluster.readiness().is_ok()).await;
     cluster.stop_actors().await;
-    local.shutdown(&services.supervisor).await;
+    local.shutdown(&services.supervisor, &|_| true).await;
     cluster.shutdown().await;
     services.supervisor.end().await;
 }

@@ -57,6 +57,23 @@ async fn nothing_is_sent_to_a_shard_that_has_long_been_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_last_node_to_stop_does_not_wait_for_writes_that_have_no_majority() {
+    /// Less than the time limit of that wait.
+    const STOPPED_WITHIN: Duration = Duration::from_secs(19);
+    let nodes = cluster_of(3).await;
+    let leads = |node: &(ShardRouter, Cluster, _)| node.1.route(SHARD) == Route::Here;
+    until("it is led", || nodes.iter().all(|node| node.0.is_ready()) && nodes.iter().any(leads))
+        .await;
+    let (last, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| leads(node));
+    let last = &last[0].0;
+    last.append(vec![(SHARD, batch(0..10))], PATIENCE).await[0].as_ref().expect("appended");
+    futures::future::join_all(others.iter().map(|node| node.0.shutdown())).await;
+    let outcomes = last.append(vec![(SHARD, batch(10..20))], Duration::from_millis(200)).await;
+    assert!(outcomes[0].is_err(), "{outcomes:?}");
+    tokio::time::timeout(STOPPED_WITHIN, last.shutdown()).await.expect("it stops");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn retries_do_not_grow_the_metadata_log_without_end() {
     let (router, cluster, _dir) = survivor().await;
     let meta = cluster.meta().expect("a member");
@@ -102,7 +119,7 @@ async fn a_burst_of_metadata_changes_is_refused_only_after_one_has_timed_out() {
     assert_eq!(propose(Duration::ZERO).await, Err(ReplicatorError::NoQuorum));
     let why = propose(Duration::ZERO).await.expect_err("is refused").to_string();
     assert!(why.contains("earlier changes are still waiting"), "{why}");
-    local.shutdown(&supervisor).await;
+    local.shutdown(&supervisor, &|_| true).await;
     meta.shutdown().await;
     supervisor.end().await;
 }
