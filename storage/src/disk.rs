@@ -20,7 +20,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
-pub use real::RealDisk;
+pub use real::{RealDisk, load_pages};
 pub use sim::{OpCounts, PowerCut, SimDisk, Unsynced};
 
 /// Alignment of the bytes that [`Disk::read`] and [`Disk::read_at`] return. Encoded batches are
@@ -33,9 +33,9 @@ pub const DIRECT_ALIGN: usize = 4 << 10;
 /// Size in bytes above which [`Disk::read`] memory-maps a file. Smaller files are copied, because
 /// the copy costs less than the page faults would.
 pub(crate) const MAPPED_BYTES_ABOVE: u64 = 1 << 20;
-/// Like [`MAPPED_BYTES_ABOVE`], for [`Disk::read_parts`]. It is lower because a copy would stay in
-/// memory for as long as the file exists, even if nobody reads it.
-pub(crate) const PARTS_MAPPED_BYTES_ABOVE: u64 = 256 << 10;
+/// Size in bytes above which [`Disk::read_parts`] maps a file. No smaller one is ever mapped. It is
+/// low because a copy would stay in memory for as long as the file exists, even if nobody reads it.
+pub const PARTS_MAPPED_BYTES_ABOVE: u64 = 256 << 10;
 
 /// A file system. Every implementation must pass the same conformance tests:
 ///
@@ -67,7 +67,11 @@ pub trait Disk: Send + Sync + 'static {
     /// Reads a whole file. Large files are mapped, which makes this cheap; they must not change
     /// while the bytes are in use. The result is at least 16-aligned.
     fn read(&self, path: &Path) -> io::Result<Bytes>;
-    /// Reads parts (offset and length) of a file of `len` bytes. Like [`Disk::read`], but dropping
+    /// Like [`Disk::read`], but loads no page of a mapped file. Call [`load_pages`] before reading.
+    fn map(&self, path: &Path) -> io::Result<Bytes> {
+        self.read(path)
+    }
+    /// Reads parts (offset and length) of a file of `len` bytes. Like [`Disk::map`], but dropping
     /// a part may free the pages that were loaded for it.
     fn read_parts(&self, path: &Path, len: u64, parts: &[(u64, u64)]) -> io::Result<Vec<Bytes>> {
         let whole = self.read(path)?;

@@ -36,6 +36,15 @@ impl StorageError {
         Self::Io { action, path: path.into(), source }
     }
 
+    /// The error of reading an immutable file. If the disk cannot read it, as with a bad sector, it
+    /// is damaged, and a fleet can do something about that.
+    pub(crate) fn reading(path: impl Into<PathBuf>, source: std::io::Error) -> Self {
+        match Errno::from_io_error(&source) {
+            Some(Errno::IO) => Self::damaged(path, 0, format!("the disk cannot read it: {source}")),
+            _ => Self::io("read", path, source),
+        }
+    }
+
     /// What stood in the way, if a later attempt may succeed.
     pub fn obstacle(&self) -> Option<Obstacle> {
         let Self::Io { source, .. } = self else { return None };

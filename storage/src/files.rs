@@ -7,6 +7,7 @@ mod on_demand;
 mod on_disk;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 use std::sync::Arc;
 
@@ -17,6 +18,8 @@ pub use held::HeldFiles;
 pub use incoming::ArrivingFile;
 pub use on_demand::OnDemandFile;
 pub use on_disk::{Commit, ShardFiles, ShardWriter};
+pub use verify::{ChunkSums, Damage, TRUSTED_FOR_MAX, crc32_of};
+pub(crate) use verify::{Trust, verify};
 
 use crate::StorageError;
 use crate::disk::{ReadAt, parts_within};
@@ -32,7 +35,7 @@ pub struct FileRef {
 impl FileRef {
     /// Whether this is the content of the file.
     pub fn matches(&self, content: &[u8]) -> bool {
-        content.len() as u64 == self.bytes && crc32fast::hash(content) == self.crc32
+        content.len() as u64 == self.bytes && crc32_of(content) == Ok(self.crc32)
     }
 }
 

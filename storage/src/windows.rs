@@ -40,6 +40,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS, MINUTE_MS};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
+pub use block::sources::{Sources, damaged_blocks_found};
 pub use history::{
     Departed, EARLY_BYTES_MIN, Early, FileKeys, FileWindow, KeptFile, KeyUse, Leaving, LeavingFile,
     LeavingFiles, LeavingRow, LostWindows, NotCounted, OpenHistory, OpenPart, Opener, OwnGone,

@@ -200,7 +200,6 @@ impl Auditor {
         for why in copies.iter().filter_map(|(shard, leads)| self.why_partial(*shard, *leads)) {
             add_layer(&mut found.layers, LayerAudit::unknown(Layer::Memory, why));
         }
-        self.history.verify_files_anew();
         let mut listing = StoreListing::default();
         for (shard, leads) in in_turn(copies, *first) {
             let copy = self.copy(shard, leads, order, &mut listing, should_stop.clone());

@@ -19,7 +19,7 @@ pub mod tables;
 mod tests;
 pub mod unreadable_files;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,8 +73,6 @@ pub struct History {
     open_events: Arc<OpenEvents>,
     /// Names of the files that were opened beside the shards, and may still be open.
     opened_here: Arc<Mutex<BTreeSet<String>>>,
-    /// Names of the files that were verified for SQL, which reads them without opening them.
-    checked_for_sql: Mutex<HashSet<String>>,
     store: Option<Store>,
     job_room: JobRoom,
     access: Access,
@@ -131,7 +129,6 @@ impl History {
             open: Arc::default(),
             open_events: Arc::default(),
             opened_here: Arc::default(),
-            checked_for_sql: Mutex::default(),
             shard_bytes_max: config.lake.hot.0 / shards,
             shard_raw_bytes_max: config.lake.raw.0 / shards,
             classes,

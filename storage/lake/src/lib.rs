@@ -11,6 +11,7 @@
 //! The logs of the shards decide which files are current ([`tallymesh_protocol::history`]), never a
 //! directory listing.
 
+pub mod content;
 pub mod copies;
 pub mod events;
 pub mod iceberg;
@@ -30,6 +31,7 @@ use parquet::basic::{Compression, ZstdLevel};
 use sha2::{Digest, Sha256};
 use tallymesh_protocol::hash::text_hash;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_storage::disk::load_pages;
 use tallymesh_storage::shard::held::TableOf;
 
 /// How a file is compressed and named, depending on its purpose.
@@ -68,9 +70,10 @@ pub fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Whether `bytes` are the content that the log has recorded for a file.
+/// Whether `bytes` are the content that the log has recorded for a file. Not if they are mapped and
+/// the disk cannot read them.
 pub fn is_whole(file: &HistoryFile, bytes: &[u8]) -> bool {
-    bytes.len() as u64 == file.bytes && digest(bytes) == file.sha256
+    bytes.len() as u64 == file.bytes && load_pages(bytes).is_ok() && digest(bytes) == file.sha256
 }
 
 /// The columns that every file of a table has, as a Parquet schema.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use parquet::errors::ParquetError;
 use tallymesh_protocol::history::HistoryFile;
 
-use crate::is_whole;
+use crate::content::Content;
 use crate::sized_lru::SizedLru;
 
 /// Size of each cache, in bytes. Seven years of days are 1,344 small files with 16 shards.
@@ -35,14 +35,14 @@ pub trait OpenFile: Sized {
     ///
     /// # Errors
     /// The bytes are not a file of this kind and version.
-    fn decode(name: &str, bytes: Bytes) -> Result<Self, ParquetError>;
+    fn decode(name: &str, content: Content) -> Result<Self, ParquetError>;
 
     /// Memory that the open file takes besides its content, in bytes.
     fn decoded_bytes(&self) -> usize;
 }
 
 /// The open files of one kind, each with the content that it reads from.
-pub struct OpenCache<F>(Mutex<SizedLru<(Arc<F>, Bytes)>>);
+pub struct OpenCache<F>(Mutex<SizedLru<(Arc<F>, Content)>>);
 
 impl<F> Default for OpenCache<F> {
     fn default() -> Self {
@@ -51,19 +51,23 @@ impl<F> Default for OpenCache<F> {
 }
 
 impl<F: OpenFile> OpenCache<F> {
+    /// Returns an open file, unless a read has found it damaged. It is closed then.
     pub fn get(&self, name: &str) -> Option<Arc<F>> {
-        self.0.lock().get(name).map(|(open, _)| open.clone())
+        self.get_if(name, |content| !content.has_failed())
     }
 
-    /// Like [`Self::get`], but checks the digest again, and closes the file if it is damaged. A
-    /// mapped file may have changed since it was opened, which matters most to those who replace
-    /// it: their result gets a new digest.
+    /// Like [`Self::get`], but reads the whole file first. A long job then turns to another copy
+    /// at once, instead of failing halfway.
     pub fn get_verified(&self, file: &HistoryFile) -> Option<Arc<F>> {
-        let (open, content) = self.0.lock().get(&file.name).cloned()?;
-        if is_whole(file, &content) {
+        self.get_if(&file.name, Content::is_whole)
+    }
+
+    fn get_if(&self, name: &str, is_intact: fn(&Content) -> bool) -> Option<Arc<F>> {
+        let (open, content) = self.0.lock().get(name).cloned()?;
+        if is_intact(&content) {
             return Some(open);
         }
-        self.forget(&file.name);
+        self.forget(name);
         None
     }
 
@@ -76,26 +80,19 @@ impl<F: OpenFile> OpenCache<F> {
         if let Some(open) = self.get(&file.name) {
             return Ok(open);
         }
-        if !is_whole(file, &bytes) {
-            return Err(OpenError::Damaged(file.name.clone()));
-        }
-        let open = Arc::new(F::decode(&file.name, bytes.clone()).map_err(|error| {
+        let content =
+            Content::of(file, bytes).ok_or_else(|| OpenError::Damaged(file.name.clone()))?;
+        let open = Arc::new(F::decode(&file.name, content.clone()).map_err(|error| {
             OpenError::Unreadable { name: file.name.clone(), detail: error.to_string() }
         })?);
-        let size = file.bytes.min(F::CONTENT_BYTES_MAX) + open.decoded_bytes() as u64;
-        self.0.lock().insert(&file.name, (open.clone(), bytes), size.max(FILE_BYTES_MIN));
+        let size = file.bytes.min(F::CONTENT_BYTES_MAX)
+            + (open.decoded_bytes() + content.memory_bytes()) as u64;
+        self.0.lock().insert(&file.name, (open.clone(), content), size.max(FILE_BYTES_MIN));
         Ok(open)
     }
 
     /// Closes a file that was replaced or deleted.
     pub fn forget(&self, name: &str) {
         self.0.lock().remove(name);
-    }
-
-    /// Closes all files.
-    pub fn clear(&self) {
-        // They are unmapped without the lock.
-        let closed = std::mem::replace(&mut *self.0.lock(), SizedLru::new(OPEN_BYTES_MAX));
-        drop(closed);
     }
 }

@@ -27,7 +27,7 @@ use object_store::path::{Path, PathPart};
 use object_store::{Attribute, Attributes, ObjectStore, ObjectStoreExt, PutOptions};
 use parking_lot::Mutex;
 use tallymesh_protocol::history::HistoryFile;
-use tallymesh_storage::disk::Disk;
+use tallymesh_storage::disk::{Disk, load_pages};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, timeout_at};
 
@@ -339,7 +339,7 @@ impl Lake {
     pub fn cached_copy(&self, file: &HistoryFile) -> Result<Option<Bytes>, String> {
         if let Some(dir) = &self.in_place {
             let (disk, path) = (self.disk.clone(), dir.join(self.path(&file.name).as_ref()));
-            let read = self.stalls.read(move || disk.read(&path).ok());
+            let read = self.stalls.read(move || disk.map(&path).ok());
             return read.ok_or_else(|| format!("{} does not answer", self.place));
         }
         self.cache.as_ref().map_or(Ok(None), |cache| cache.read(&file.name))
@@ -399,7 +399,8 @@ impl Lake {
     /// The cached content of a file if it is intact. A damaged copy is removed from the cache. One
     /// that cannot be read now stays until it is replaced, because it may be the last.
     fn kept_whole(&self, file: &HistoryFile) -> Option<Bytes> {
-        let whole = Some(self.kept(file)?).filter(|bytes| is_whole(file, bytes));
+        let readable = self.kept(file).filter(|bytes| load_pages(bytes).is_ok())?;
+        let whole = Some(readable).filter(|bytes| is_whole(file, bytes));
         if whole.is_none() {
             self.forget_kept(&file.name);
         }

@@ -9,8 +9,9 @@
 //! count length `u32` each, length `u32`, then the fingerprints of a binary fuse filter (Graf,
 //! Lemire: "Binary Fuse Filters", 2022) over the high halves of the hashes.
 
+use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use xorf::{BinaryFuse8, Descriptor, Filter};
@@ -18,7 +19,7 @@ use xorf::{BinaryFuse8, Descriptor, Filter};
 use super::recent::Entry;
 use crate::StorageError;
 use crate::disk::ReadAt;
-use crate::files::FileRef;
+use crate::files::{Damage, FileRef};
 
 const RUN_MAGIC: [u8; 4] = *b"TMDR";
 const FILTER_MAGIC: [u8; 4] = *b"TMDF";
@@ -199,14 +200,16 @@ pub fn decode_filter(file: &FileRef, bytes: &[u8]) -> Result<BinaryFuse8, Storag
     Ok(BinaryFuse8 { descriptor, fingerprints: fingerprints.into() })
 }
 
-/// A run that is no longer in memory. Only the first hash of each block is kept in memory, so a
-/// lookup reads a single block from disk.
+/// A run that is no longer in memory. Only the first hash and the CRCs of each block are kept in
+/// memory, so a lookup reads a single block from disk.
 #[derive(Clone)]
 pub struct ColdRun {
     name: String,
     file: Arc<dyn ReadAt>,
     entries: usize,
     firsts: Vec<u128>,
+    /// Of the hashes of each block, and of their seconds. Damage would let an event count twice.
+    crc32s: Vec<[u32; 2]>,
     filter: Option<BinaryFuse8>,
 }
 
@@ -214,6 +217,13 @@ impl fmt::Debug for ColdRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ColdRun({}: {} entries)", self.name, self.entries)
     }
+}
+
+/// Where a block has its hashes, and where their seconds, in a run with this many entries.
+fn bytes_of(block: usize, entries: usize) -> [Range<usize>; 2] {
+    let (start, end) = (block * BLOCK_ENTRIES, entries.min((block + 1) * BLOCK_ENTRIES));
+    [(RUN_HEADER_BYTES, 16), (RUN_HEADER_BYTES + entries * 16, 4)]
+        .map(|(column, width)| column + start * width..column + end * width)
 }
 
 impl ColdRun {
@@ -226,50 +236,59 @@ impl ColdRun {
         filter: Option<BinaryFuse8>,
     ) -> Self {
         let firsts = (0..run.entries).step_by(BLOCK_ENTRIES).map(|i| run.hash(i)).collect();
-        Self { name: stored.name.clone(), file, entries: run.entries, firsts, filter }
+        let crc32s = (0..run.entries.div_ceil(BLOCK_ENTRIES))
+            .map(|block| bytes_of(block, run.entries).map(|at| crc32fast::hash(&run.bytes[at])))
+            .collect();
+        Self { name: stored.name.clone(), file, entries: run.entries, firsts, crc32s, filter }
     }
 
     /// Looks up when `hash` arrived, if this run has it.
     ///
     /// # Errors
-    /// I/O errors.
+    /// I/O errors, and damage.
     #[inline]
     pub fn find(&self, hash: u128) -> Result<Option<u32>, StorageError> {
         if self.filter.as_ref().is_some_and(|f| !f.contains(&filter_key(hash))) {
             return Ok(None);
         }
-        self.find_in_block(hash).map_err(|e| StorageError::io("read", &self.name, e))
+        self.find_in_block(hash)
     }
 
     #[cold]
-    fn find_in_block(&self, hash: u128) -> io::Result<Option<u32>> {
+    fn find_in_block(&self, hash: u128) -> Result<Option<u32>, StorageError> {
         let Some(block) = self.firsts.partition_point(|first| *first <= hash).checked_sub(1) else {
             return Ok(None);
         };
-        let start = block * BLOCK_ENTRIES;
-        let count = BLOCK_ENTRIES.min(self.entries - start);
+        let [hashes, seconds] = bytes_of(block, self.entries);
+        let [of_hashes, of_seconds] = self.crc32s[block];
         let mut buffer = [0; BLOCK_ENTRIES * 16];
-        let hashes = &mut buffer[..count * 16];
-        self.file.read_exact_at(hashes, (RUN_HEADER_BYTES + start * 16) as u64)?;
-        let hashes: &[[u8; 16]] = hashes.as_chunks().0;
+        let hashes: &[[u8; 16]] = self.read(hashes, of_hashes, &mut buffer)?.as_chunks().0;
         let Ok(at) = hashes.binary_search_by_key(&hash, |bytes| u128::from_le_bytes(*bytes)) else {
             return Ok(None);
         };
-        let mut second = [0; 4];
-        self.file.read_exact_at(
-            &mut second,
-            (RUN_HEADER_BYTES + self.entries * 16 + (start + at) * 4) as u64,
-        )?;
-        Ok(Some(u32::from_le_bytes(second)))
+        Ok(Some(u32::from_le_bytes(word(self.read(seconds, of_seconds, &mut buffer)?, at * 4))))
+    }
+
+    fn read<'a>(
+        &self,
+        range: Range<usize>,
+        crc32: u32,
+        buffer: &'a mut [u8],
+    ) -> Result<&'a [u8], StorageError> {
+        let (bytes, offset) = (&mut buffer[..range.len()], range.start as u64);
+        self.file.read_exact_at(bytes, offset).map_err(|e| StorageError::reading(&self.name, e))?;
+        if crc32fast::hash(bytes) != crc32 {
+            return Err(StorageError::damaged(&self.name, offset, Damage::Changed.to_string()));
+        }
+        Ok(bytes)
     }
 
     pub fn filter_bytes(&self) -> usize {
         self.filter.as_ref().map_or(0, |f| f.fingerprints.len())
     }
 
-    /// Returns the memory used by the filter and by the index that holds the first hash of each
-    /// block.
+    /// Returns the memory used by the filter and by the index of the blocks.
     pub fn memory_bytes(&self) -> usize {
-        self.filter_bytes() + self.firsts.capacity() * size_of::<u128>()
+        self.filter_bytes() + size_of_val(&self.firsts[..]) + size_of_val(&self.crc32s[..])
     }
 }

@@ -321,3 +321,23 @@ fn a_failing_disk_is_an_error_and_not_a_miss() {
     let cold = ColdRun::new(&file, &run, Arc::new(Gone), None);
     assert!(cold.find(7).is_err_and(|e| e.to_string().contains("dedup-1")));
 }
+
+#[test]
+fn whichever_byte_of_a_cold_run_is_damaged_a_lookup_fails_or_is_right() {
+    let file = FileRef { name: "dedup-1".into(), bytes: 0, crc32: 0 };
+    let mut entries = Vec::from_iter((0..300).map(|n| Entry { hash: hash(n), second: n as u32 }));
+    entries.sort_by_key(Entry::key);
+    let intact = encode_run(&entries);
+    let run = Run::open(&file, intact.clone().into()).expect("sound");
+    for at in (0..intact.len()).step_by(97) {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1;
+        let cold = ColdRun::new(&file, &run, Arc::new(Bytes::from(bytes)), None);
+        for entry in &entries {
+            match cold.find(entry.hash) {
+                Ok(found) => assert_eq!(found, Some(entry.second), "byte {at}"),
+                Err(error) => assert!(error.is_damage(), "{error}"),
+            }
+        }
+    }
+}

@@ -210,6 +210,11 @@ impl Disk for RealDisk {
     }
 
     fn read(&self, path: &Path) -> io::Result<Bytes> {
+        let bytes = self.map(path)?;
+        load_pages(&bytes).map(|()| bytes)
+    }
+
+    fn map(&self, path: &Path) -> io::Result<Bytes> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         if len > MAPPED_BYTES_ABOVE { map(&file) } else { copy(&file, 0, len as usize) }
@@ -391,6 +396,38 @@ fn mapped(file: &File) -> io::Result<Mmap> {
     // files are written once by this process, which holds the lock of the directory, and removed or
     // replaced by name only, which leaves the mapped inode as it is.
     unsafe { Mmap::map(file) }
+}
+
+/// Loads the pages of bytes that may be mapped. Reading a page that cannot be loaded would kill the
+/// process (`SIGBUS`). Before Linux 5.14, and on other systems, this does nothing.
+///
+/// # Errors
+/// `EIO`: the disk cannot read a page, or the file has been truncated.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "there is no safe way to load the pages of a slice")]
+pub fn load_pages(bytes: &[u8]) -> io::Result<()> {
+    use rustix::io::Errno;
+    use rustix::mm::{Advice, madvise};
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    let before = bytes.as_ptr().addr() % rustix::param::page_size();
+    let start = bytes.as_ptr().wrapping_sub(before).cast_mut().cast();
+    // SAFETY: this advice changes no content and no mapping, and the pages are those of `bytes`.
+    match unsafe { madvise(start, before + bytes.len(), Advice::LinuxPopulateRead) } {
+        Err(Errno::FAULT | Errno::HWPOISON) => Err(Errno::IO.into()),
+        // Other errors say nothing about the file.
+        _ => Ok(()),
+    }
+}
+
+/// See the version for Linux.
+///
+/// # Errors
+/// None.
+#[cfg(not(target_os = "linux"))]
+pub fn load_pages(_: &[u8]) -> io::Result<()> {
+    Ok(())
 }
 
 /// Reading one byte of a mapped file may load all pages of an aligned range of this many bytes.

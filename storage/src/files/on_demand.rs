@@ -13,9 +13,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::FileRef;
+use super::{FileRef, crc32_of};
 use crate::Obstacle;
-use crate::disk::Disk;
+use crate::disk::{Disk, load_pages};
 
 /// Maximum number of deleted files that this process keeps readable. Installing a snapshot may
 /// delete all files of a shard at once. Reading one of the others fails.
@@ -96,6 +96,7 @@ impl OnDemandFile {
         use io::ErrorKind::{InvalidData, NotFound};
         let Source::Directory(_, dir) = &self.source else { return Ok(self.read()) };
         let content = self.content(&mut self.state.lock());
+        let content = content.and_then(|content| load_pages(&content).map(|()| content));
         let path = dir.join(&self.file.name);
         let path = path.display();
         match content {
@@ -114,7 +115,7 @@ impl OnDemandFile {
     /// taken for a wrong one.
     pub fn crc32(&self) -> Option<u32> {
         match self.read() {
-            Some(content) => Some(crc32fast::hash(&content)),
+            Some(content) => crc32_of(&content).ok(),
             None => self.is_excused().then_some(self.file.crc32),
         }
     }

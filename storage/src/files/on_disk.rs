@@ -179,7 +179,7 @@ impl ShardFiles {
     /// I/O errors.
     pub fn read_manifest(&self) -> Result<Option<Bytes>, StorageError> {
         let path = self.manifest_path();
-        unless_missing(self.disk.read(&path)).map_err(|e| StorageError::io("read", path, e))
+        unless_missing(self.disk.read(&path)).map_err(|e| StorageError::reading(path, e))
     }
 
     /// Makes the manifest that was read at startup the current one, and deletes all files that it
@@ -303,7 +303,7 @@ impl ImmutableFiles for ShardFiles {
 
     fn read(&self, file: &FileRef) -> Result<Bytes, StorageError> {
         let path = self.dir.join(&file.name);
-        let bytes = self.disk.read(&path).map_err(|e| StorageError::io("read", &path, e))?;
+        let bytes = self.disk.read(&path).map_err(|e| StorageError::reading(&path, e))?;
         if bytes.len() as u64 != file.bytes {
             let detail = format!("{} bytes long, the snapshot says {}", bytes.len(), file.bytes);
             return Err(StorageError::damaged(path, (bytes.len() as u64).min(file.bytes), detail));

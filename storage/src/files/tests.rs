@@ -294,3 +294,29 @@ fn a_held_file_that_could_not_be_deleted_goes_with_the_next_snapshot() {
     disk.deny_removals(true);
     assert!(save(4).is_err() && files.is_poisoned(), "it is durable, but its caller cannot know");
 }
+
+/// A bad sector raises the same signal, but a test cannot make one.
+#[cfg(target_os = "linux")]
+#[test]
+fn verifying_a_mapped_file_that_was_truncated_does_not_kill_the_process() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut files = ShardFiles::open(Arc::new(RealDisk), dir.path()).expect("opens");
+    let file = files.write("blocks", &vec![7; 1 << 20]).expect("writes");
+    let (mapped, on_demand) = (files.map(&file, &[(0, file.bytes)]), files.on_demand(&file));
+    let (mapped, _in_use) = (mapped.expect("maps").remove(0), on_demand.read());
+    let sums = ChunkSums::of(&mapped).expect("readable");
+    RealDisk.truncate(&dir.path().join(&file.name), 1 << 19).expect("truncates");
+
+    assert_eq!(sums.verify(0, &mapped[..1 << 19]), Ok(()));
+    assert_eq!(sums.verify(1 << 19, &mapped[1 << 19..]), Err(Damage::Unreadable));
+    assert_eq!(crc32_of(&mapped[(1 << 19) - 3..][..4]), Err(Damage::Unreadable));
+    assert!(!file.matches(&mapped) && ChunkSums::of(&mapped).is_err());
+    assert!(on_demand.crc32().is_none() && on_demand.read_unless_lost().is_err());
+}
+
+#[test]
+fn a_file_that_the_disk_cannot_read_is_damaged() {
+    use rustix::io::Errno;
+    let is_damage = |errno: Errno| StorageError::reading("blocks-0", errno.into()).is_damage();
+    assert!(is_damage(Errno::IO) && !is_damage(Errno::MFILE) && !is_damage(Errno::ACCESS));
+}

@@ -14,6 +14,7 @@ use super::part::RawPart;
 use super::reassembly::NeededRaw;
 use super::{OVERDUE_MS, RawStore};
 use crate::StorageError;
+use crate::disk::load_pages;
 use crate::files::{FileRef, ImmutableFiles, OnDemandFile, ShardFiles};
 use crate::windows::ScanStopped;
 
@@ -177,11 +178,21 @@ impl RawDamage {
 }
 
 impl RawFiles {
-    /// Reads the files that could not be mapped from the disk again, before any is called lost.
+    /// Reads the files from the disk again, before any is called lost.
     ///
     /// # Errors
     /// One is intact, or an I/O error hides whether it is. The message is for operators.
     pub fn check_none_is_back(&self) -> Result<(), String> {
+        for file in &self.files {
+            let mapped = file.content.read().clone();
+            load_pages(&mapped.unwrap_or_default()).map_err(|error| {
+                format!(
+                    "{} cannot be read: {error}; try again, or if it stays unreadable, stop its \
+                     node and move it out of its directory",
+                    file.entry.file.name
+                )
+            })?;
+        }
         let unmapped = self.files.iter().filter(|file| file.content.read().is_none());
         for on_disk in unmapped.filter_map(|file| file.on_disk.as_ref()) {
             let (file, content) = (on_disk.file(), on_disk.read_unless_lost()?);

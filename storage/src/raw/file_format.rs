@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::event::batch::BATCH_ALIGN;
 
 use super::part::RawPart;
-use crate::files::FileRef;
+use crate::disk::load_pages;
+use crate::files::{FileRef, verify};
 
 const MAGIC: [u8; 4] = *b"TMRE";
 const VERSION: u32 = 1;
@@ -194,11 +195,12 @@ fn word(bytes: &[u8], at: usize) -> [u8; 8] {
 /// Reads the directory of a file. `None` if it is damaged or another kind of file.
 pub fn directory(file: &[u8]) -> Option<Vec<Stretch>> {
     let (header, rest) = file.split_first_chunk::<HEADER_BYTES>()?;
+    load_pages(header).ok()?;
     let number = |at: usize| {
         u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
     };
     let entries = rest.get(..ENTRY_BYTES.checked_mul(number(8) as usize)?)?;
-    if header[..4] != MAGIC || number(4) != VERSION || crc32fast::hash(entries) != number(12) {
+    if header[..4] != MAGIC || number(4) != VERSION || verify(entries, number(12)).is_err() {
         return None;
     }
     let stretch = |entry: &[u8]| {
@@ -226,7 +228,7 @@ impl Stretch {
     pub fn of(&self, file: &Bytes) -> Option<Bytes> {
         let end = self.offset.checked_add(self.bytes).filter(|end| *end <= file.len() as u64)?;
         let bytes = file.slice(self.offset as usize..end as usize);
-        (crc32fast::hash(&bytes) == self.crc32).then_some(bytes)
+        verify(&bytes, self.crc32).is_ok().then_some(bytes)
     }
 
     /// Returns the parts of the stretch. Each part reports the event time range of the whole

@@ -108,7 +108,9 @@ impl From<ScanStopped> for FindStopped {
     fn from(stopped: ScanStopped) -> Self {
         match stopped {
             ScanStopped::Cancelled => Self::Cancelled,
-            ScanStopped::History | ScanStopped::TooManyCells { .. } => Self::Damaged,
+            ScanStopped::History | ScanStopped::Damaged | ScanStopped::TooManyCells { .. } => {
+                Self::Damaged
+            }
         }
     }
 }

@@ -18,7 +18,6 @@ mod checksums;
 mod departed;
 mod in_files;
 mod in_memory;
-mod in_place;
 mod judge;
 mod recount;
 
@@ -31,7 +30,6 @@ use tallymesh_protocol::query::audit::{Difference, Differences, Layer, LayerAudi
 use tallymesh_protocol::time::rfc3339;
 
 pub use in_memory::InMemory;
-pub use in_place::InPlace;
 
 use super::ShardOptions;
 use super::snapshot::manifest::Manifest;
@@ -128,6 +126,15 @@ pub struct ShardCopy<'a> {
 pub struct CopyAudit {
     pub layers: Vec<LayerAudit>,
     pub differences: Differences,
+}
+
+impl CopyAudit {
+    /// The result for a replica whose windows are damaged, so that nothing can be compared.
+    pub fn of_damaged_windows(error: &StorageError) -> Self {
+        let mut differences = Differences::default();
+        differences.push(Difference::of_all(Layer::Snapshot, error.to_string(), FILES_ADVICE));
+        Self { layers: vec![LayerAudit::compared(Layer::Snapshot, 0, 0, None, None)], differences }
+    }
 }
 
 /// Compares the hours that begin in `period` (UTC milliseconds). `period` must start at the

@@ -17,7 +17,7 @@ use super::ShardState;
 use super::keys::names::DimensionNames;
 use super::keys::{KeyId, KeyList};
 use crate::raw::{LeavingRaw, NeededRaw, PinnedRaw, RawFiles, RawSince};
-use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone};
+use crate::windows::{Departed, Early, KeptFile, KeyUse, Leaving, LeavingFiles, OwnGone, Sources};
 
 /// Maximum number of used keys recorded during a search for unused ones. If more are used, the
 /// search is abandoned, because it would find little.
@@ -81,8 +81,7 @@ impl KeysInUse {
     /// `None` if the shard has abandoned it.
     pub fn second_entry(self) -> Option<HistoryEntry> {
         let mut keys = self.is_recording.then(|| self.unused())?;
-        // A damaged block may hide a key, which all replicas would then forget.
-        if keys.is_empty() || self.used.verify().is_err() {
+        if keys.is_empty() {
             // An empty list would start a recording. No key has this id.
             keys = vec![KeyId::MAX];
         }
@@ -90,7 +89,7 @@ impl KeysInUse {
     }
 
     fn unused(&self) -> Vec<KeyId> {
-        let used = self.used.keys();
+        let Ok(used) = self.used.keys() else { return Vec::new() };
         self.known
             .iter()
             .copied()
@@ -155,6 +154,11 @@ impl ShardState {
 
     fn has_many_keys(&self) -> bool {
         self.settings.cardinality.as_ref().is_some_and(|budget| self.keys.is_nearly_full(budget))
+    }
+
+    /// The saved blocks that the windows are read from, to be verified without the shard's lock.
+    pub fn window_sources(&self) -> Sources {
+        self.windows.sources()
     }
 
     /// Returns the keys and their uses.

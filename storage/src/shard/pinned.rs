@@ -7,8 +7,10 @@ mod reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hashbrown::HashMap;
+use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::key::{KeyView, MetricKind};
 use tallymesh_protocol::query::request::{ScanPlan, Slice};
 use tallymesh_protocol::time::{Grain, HOUR_MS};
@@ -17,6 +19,7 @@ use super::ShardState;
 use super::changes::ChangedHour;
 use super::keys::KeyId;
 use super::late::MetricMark;
+use crate::StorageError;
 use crate::windows::{KeptFile, KeyClass, KeyGroups, WindowView};
 pub(super) use reader::decoded_bytes;
 pub use reader::{ExtraKeys, WindowReader};
@@ -84,6 +87,15 @@ impl PinnedWindows {
     /// The history files that have some of these windows.
     pub fn files(&self) -> &[Arc<KeptFile>] {
         &self.files
+    }
+
+    /// Verifies the windows in memory, as far as a reader for `wants` reads them, unless that was
+    /// done shortly before `now` (by the monotonic clock).
+    ///
+    /// # Errors
+    /// Damage.
+    pub fn verify(&self, wants: Wants, now: Duration) -> Result<(), StorageError> {
+        self.views.iter().flatten().try_for_each(|pinned| pinned.view.verify(wants, now))
     }
 
     pub(super) fn without_files(mut self, is_left_out: &dyn Fn(&KeptFile) -> bool) -> Self {

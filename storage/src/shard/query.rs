@@ -5,6 +5,8 @@ mod ad_hoc;
 mod select;
 mod windows;
 
+use std::time::Duration;
+
 use hashbrown::HashMap;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::query::GroupKey;
@@ -53,6 +55,8 @@ pub enum QueryFailed {
     Cancelled,
     #[error("a history file cannot be read")]
     History,
+    #[error("windows are damaged on this disk")]
+    Damaged,
     #[error("{bytes} bytes of events would have to be read, and at most {bytes_max} are allowed")]
     TooMuch { bytes: u64, bytes_max: u64 },
 }
@@ -63,6 +67,7 @@ impl From<ScanStopped> for QueryFailed {
             ScanStopped::TooManyCells { cells_max } => Self::TooManyCells { cells_max },
             ScanStopped::Cancelled => Self::Cancelled,
             ScanStopped::History => Self::History,
+            ScanStopped::Damaged => Self::Damaged,
         }
     }
 }
@@ -128,6 +133,16 @@ impl PinnedQuery {
     pub fn with_identities(mut self, identities: Option<IdentityKeys>) -> Self {
         if let Source::Events(events) = &mut self.source {
             events.identities = identities;
+        }
+        self
+    }
+
+    /// Sets the time of the monotonic clock. Windows that were verified shortly before it are then
+    /// not verified again.
+    #[must_use]
+    pub fn at(mut self, now: Duration) -> Self {
+        if let Source::Windows(windows) = &mut self.source {
+            windows.now = Some(now);
         }
         self
     }

@@ -9,6 +9,7 @@ pub(super) mod builder;
 pub(super) mod columns;
 pub(super) mod lists;
 pub(super) mod merged;
+pub(super) mod sections;
 pub(super) mod sources;
 pub(super) mod totals;
 
@@ -156,6 +157,24 @@ impl Block {
         unsafe { rkyv::access_unchecked::<ArchivedColumns>(&self.bytes[HEADER_BYTES..]) }
     }
 
+    /// Loads the pages of the block, for readers that cannot fail.
+    ///
+    /// # Panics
+    /// The disk cannot read them. That ends one replica or one job, whereas reading them would end
+    /// the process.
+    pub fn load_or_panic(&self) {
+        if self.is_saved()
+            && let Err(damage) = self.sources.load()
+        {
+            panic!("{damage}");
+        }
+    }
+
+    /// Whether the bytes are those of a file, and not made of such bytes.
+    pub fn is_saved(&self) -> bool {
+        self.sources.is_only(&self.bytes)
+    }
+
     /// The cached totals of this block.
     pub fn derived(&self) -> &Derived {
         &self.derived
@@ -252,17 +271,18 @@ impl<'a> WindowRef<'a> {
         Some(WindowWeights { events: weighted.events.get(at), values: weighted.values.get(at) })
     }
 
-    /// Returns the difference that the weights make to the counts.
+    /// Returns the difference that the weights make to the counts. The columns of values are only
+    /// read `with_values`; otherwise their difference is 0.
     #[inline]
-    pub fn extra(&self) -> Option<Extra> {
+    pub fn extra(&self, with_values: bool) -> Option<Extra> {
         let weights = self.weights()?;
         let extra = |weight: u64, count: u64| {
             i128::from(weight) - i128::from(count) * i128::from(WEIGHT_ONE)
         };
-        let values = self.values().map_or(0, |values| values.count);
+        let of_values = || extra(weights.values, self.values().map_or(0, |values| values.count));
         Some(Extra {
             events: extra(weights.events, self.count()),
-            values: extra(weights.values, values),
+            values: if with_values { of_values() } else { 0 },
         })
     }
 

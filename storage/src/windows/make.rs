@@ -124,6 +124,7 @@ pub(super) fn merge_cut(
     partition_ms: i64,
     cut_bytes: usize,
 ) -> Vec<Block> {
+    blocks.iter().for_each(|block| block.load_or_panic());
     let span = super::partition_span_ms(grain) / grain.ms();
     let new_builder = |windows| BlockBuilder::new(grain, partition_ms, windows);
     let mut builder = new_builder(if cut_bytes == usize::MAX {

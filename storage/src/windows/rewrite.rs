@@ -25,6 +25,7 @@ pub(super) fn without(
     is_gone: IsGone<'_>,
     went: &mut dyn FnMut(i64),
 ) -> Option<Block> {
+    block.load_or_panic();
     let columns = block.columns();
     let mut builder = BlockBuilder::new(block.grain, block.partition_ms, block.windows());
     let mut has_rest = false;

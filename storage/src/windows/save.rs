@@ -178,6 +178,12 @@ impl WindowStore {
         WindowsSave { partitions, open, not_queued, also_queued, ..self.files_alone() }
     }
 
+    /// The saved blocks that the windows are read from, or were made of.
+    pub fn sources(&self) -> Sources {
+        let stored = self.levels.iter().flat_map(BTreeMap::values).flat_map(|p| &p.blocks);
+        Sources::union(stored.map(|stored| &stored.block.sources))
+    }
+
     /// Captures only the history files, without the windows in memory, so almost nothing is copied.
     pub(crate) fn files_alone(&self) -> WindowsSave {
         WindowsSave {
@@ -259,7 +265,7 @@ impl WindowStore {
                         "the block belongs to another partition",
                     ));
                 }
-                let checksum = Checksum::of(file, offset, block.bytes());
+                let checksum = Checksum::of(file, offset, &block, block.bytes());
                 let mut stored = store.store(block, rolled_up);
                 stored.saved = Some(Saved { file: file.clone(), offset, len, checksum });
                 partition.blocks.push(stored);
@@ -398,10 +404,8 @@ impl WindowsSave {
         for stored in self.partitions.iter().flat_map(|(.., blocks)| blocks) {
             match &stored.saved {
                 Some(place) if !rewritten.contains(&place.file.name) => {
-                    // Others who find damage leave it to the snapshot to stop the shard.
-                    if stored.block.sources.has_failed() {
-                        stored.block.sources.verify()?;
-                    }
+                    // An idle Raft group with damage ends through this failure.
+                    stored.block.sources.check_known_damage()?;
                     let block = maps.next(&stored.block, place).transpose()?.map(Arc::new);
                     places.push(Place { id: stored.id, saved: place.clone(), block });
                 }
@@ -542,6 +546,7 @@ fn write_blocks(
     for stored in batch {
         out.resize(out.len().next_multiple_of(BLOCK_ALIGN), 0);
         offsets.push(out.len() as u64);
+        stored.block.sources.load()?;
         out.extend_from_slice(stored.block.bytes());
     }
     // After the copy, so that damage cannot come between the check and the use.
@@ -556,12 +561,12 @@ fn write_blocks(
         .zip(batch)
         .map(|(offset, stored)| (offset, stored.block.bytes().len() as u64))
         .collect();
-    let saved = |&(offset, len): &(u64, u64)| {
-        let checksum =
-            Checksum::of(&file, offset, &out.as_slice()[offset as usize..][..len as usize]);
+    let saved = |(&(offset, len), stored): (&(u64, u64), &&Stored)| {
+        let bytes = &out.as_slice()[offset as usize..][..len as usize];
+        let checksum = Checksum::of(&file, offset, &stored.block, bytes);
         Saved { file: file.clone(), offset, len, checksum }
     };
-    let saved: Vec<Saved> = parts.iter().map(saved).collect();
+    let saved: Vec<Saved> = parts.iter().zip(batch).map(saved).collect();
     drop(out);
     for ((stored, saved), bytes) in batch.iter().zip(saved).zip(files.map(&file, &parts)?) {
         let block = Some(Arc::new(moved(&stored.block, &saved, bytes)?));

@@ -8,6 +8,7 @@ mod rows;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tallymesh_protocol::aggregate::{Accumulator, Distinct, Extra, Wants};
@@ -25,8 +26,10 @@ pub(crate) use rows::{Position, WindowRows};
 use super::block::Block;
 use super::block::add::add_window;
 use super::block::columns::ArchivedColumns;
+use super::block::sections::Sections;
 use super::block::totals::{Budget, Totaller, Unions, sketches_are_whole};
 use super::{ActiveHour, CachedRows, OpenRow, Partition, WindowStore, make, partition_span_ms};
+use crate::StorageError;
 
 /// The group number that marks a key as not selected.
 const NO_GROUP: u32 = u32::MAX;
@@ -43,6 +46,13 @@ pub enum ScanStopped {
     /// A history file has to be fetched first, or cannot be read.
     #[error("a history file cannot be read")]
     History,
+    /// Windows in a mapped file are damaged. Their shard is about to stop.
+    #[error("windows are damaged on this disk")]
+    Damaged,
+}
+
+fn damaged(_: StorageError) -> ScanStopped {
+    ScanStopped::Damaged
 }
 
 /// An open row that a query reads.
@@ -213,7 +223,7 @@ impl WindowStore {
         groups: KeyGroups,
         out: &mut CellMap,
     ) -> Result<(), ScanStopped> {
-        self.view(plan, groups).scan(wants, out, &|| false)
+        self.view(plan, groups).scan(wants, None, out, &|| false)
     }
 }
 
@@ -238,14 +248,25 @@ impl WindowView {
         self.groups.get(key) != NO_GROUP
     }
 
-    /// Adds the windows to `out`. `should_stop` is called once per block.
+    /// Verifies what is read for `wants`, unless that was done shortly before `now`.
     ///
     /// # Errors
-    /// Fails if there are more cells than `out` allows, or `should_stop` returns true; `out` is
-    /// then incomplete.
+    /// Damage.
+    pub(crate) fn verify(&self, wants: Wants, now: Duration) -> Result<(), StorageError> {
+        let mut sources = self.blocks.iter().map(|(block, _)| &block.sources);
+        sources.try_for_each(|sources| sources.verify_sections(Sections::of(wants), Some(now)))
+    }
+
+    /// Adds the windows to `out`. What is read is verified, unless that was done shortly before
+    /// `now` (by the monotonic clock). `should_stop` is called once per block.
+    ///
+    /// # Errors
+    /// Fails if there are more cells than `out` allows, a block is damaged, or `should_stop`
+    /// returns true; `out` is then incomplete.
     pub fn scan(
         &self,
         wants: Wants,
+        now: Option<Duration>,
         out: &mut CellMap,
         should_stop: &dyn Fn() -> bool,
     ) -> Result<(), ScanStopped> {
@@ -253,13 +274,13 @@ impl WindowView {
             if should_stop() {
                 return Err(ScanStopped::Cancelled);
             }
-            self.scan_block(block, *rolled_up, wants, out)?;
+            self.scan_block(block, *rolled_up, wants, now, out)?;
         }
         for cached in &self.cached_rows {
             if should_stop() {
                 return Err(ScanStopped::Cancelled);
             }
-            self.scan_block(&cached.block(), false, wants, out)?;
+            self.scan_block(&cached.block(), false, wants, now, out)?;
         }
         for row in &self.rows {
             if wants != Wants::default() {
@@ -284,13 +305,17 @@ impl WindowView {
         block: &Block,
         rolled_up: bool,
         wants: Wants,
+        now: Option<Duration>,
         out: &mut CellMap,
     ) -> Result<(), ScanStopped> {
-        if let Some(groups) = &self.groups.classes
-            && self.add_totals(block, rolled_up, groups, wants, out)?
-        {
-            return Ok(());
+        let verify = |sections| block.sources.verify_sections(sections, now).map_err(damaged);
+        if let Some(groups) = &self.groups.classes {
+            verify(Sections::DIRECTORY)?;
+            if self.add_totals(block, rolled_up, groups, wants, now, out)? {
+                return Ok(());
+            }
         }
+        verify(Sections::of(wants))?;
         let columns = block.columns();
         for (at, start_ms, bucket) in self.starts_read(block, rolled_up) {
             self.scan_windows(columns, columns.windows_of(at), start_ms, bucket, wants, out)?;
@@ -327,6 +352,7 @@ impl WindowView {
         rolled_up: bool,
         groups: &ClassGroups,
         wants: Wants,
+        now: Option<Duration>,
         out: &mut CellMap,
     ) -> Result<bool, ScanStopped> {
         // Pairs of a position in the totals and a bucket, for identity sets and bins.
@@ -342,8 +368,9 @@ impl WindowView {
             };
             vec![(0, slice.bucket)]
         };
-        let totaller = Totaller { block, classes: &groups.classes, budget: &self.totals_budget };
-        let counts = totaller.counts();
+        let totaller =
+            Totaller { block, classes: &groups.classes, budget: &self.totals_budget, now };
+        let counts = totaller.counts().map_err(damaged)?;
         for (at, _, bucket) in self.starts_read(block, rolled_up) {
             for &(class, count) in counts.of(at) {
                 let group = groups.of(class);
@@ -353,7 +380,7 @@ impl WindowView {
             }
         }
         if block.columns().weighted.is_some() {
-            let extras = totaller.extras();
+            let extras = totaller.extras().map_err(damaged)?;
             for (at, _, bucket) in self.starts_read(block, rolled_up) {
                 for &(class, events) in extras.of(at).iter().filter(|(_, events)| *events != 0) {
                     let group = groups.of(class);
@@ -364,7 +391,7 @@ impl WindowView {
             }
         }
         if wants.values || wants.last || wants.quantiles {
-            let values = totaller.values();
+            let values = totaller.values().map_err(damaged)?;
             for (at, _, bucket) in self.starts_read(block, rolled_up) {
                 add_each(groups, values.of(at), bucket, out, |cell, total| {
                     cell.value_count += total.count;
@@ -381,7 +408,7 @@ impl WindowView {
             }
         }
         if wants.users {
-            let users = totaller.users();
+            let users = totaller.users().map_err(damaged)?;
             for &(stretch, bucket) in &sketches {
                 add_each(groups, users.of(stretch), bucket, out, |cell, set| {
                     cell.users.merge(&Distinct::shared(set.clone()))
@@ -389,7 +416,7 @@ impl WindowView {
             }
         }
         if wants.sessions {
-            let sessions = totaller.sessions();
+            let sessions = totaller.sessions().map_err(damaged)?;
             for &(stretch, bucket) in &sketches {
                 add_each(groups, sessions.of(stretch), bucket, out, |cell, set| {
                     cell.sessions.merge(&Distinct::shared(set.clone()))
@@ -397,7 +424,7 @@ impl WindowView {
             }
         }
         if wants.quantiles {
-            let quantiles = totaller.quantiles();
+            let quantiles = totaller.quantiles().map_err(damaged)?;
             for &(stretch, bucket) in &sketches {
                 add_each(groups, quantiles.of(stretch), bucket, out, |cell, bins| {
                     cell.quantiles.merge(bins)
@@ -425,7 +452,7 @@ impl WindowView {
                     let window = columns.window(windows.start + from, start_ms);
                     if wants == Wants::default() {
                         out.count(group, bucket, window.count())?;
-                        if let Some(extra) = window.extra() {
+                        if let Some(extra) = window.extra(false) {
                             out.weigh(group, bucket, extra.events)?;
                         }
                     } else {
@@ -463,7 +490,7 @@ impl WindowView {
         for window in windows {
             let group = self.groups.get(columns.keys[window].to_native());
             if let (true, Some(extra)) =
-                (group != NO_GROUP, columns.window(window, start_ms).extra())
+                (group != NO_GROUP, columns.window(window, start_ms).extra(false))
             {
                 out.weigh(group, bucket, extra.events)?;
             }

@@ -6,6 +6,7 @@ mod leaving;
 mod life;
 mod parts;
 mod property;
+mod reading_damage;
 mod totals;
 
 use std::cell::RefCell;

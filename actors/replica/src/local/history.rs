@@ -19,6 +19,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryEntry;
 use tallymesh_protocol::query::gap;
 use tallymesh_protocol::time::Grain;
+use tallymesh_storage::disk::load_pages;
 use tallymesh_storage::raw::OpenRaw;
 use tallymesh_storage::windows::{KeptFile, OpenHistory, ScanStopped};
 use tokio::sync::OwnedSemaphorePermit;
@@ -153,6 +154,15 @@ impl SearchFiles {
     pub fn get(&self, kept: &KeptFile) -> Option<Arc<dyn OpenRaw>> {
         self.fetched.get(&kept.file.name).cloned()
     }
+}
+
+/// Returns the content of a file that may be mapped, once it is safe to read.
+///
+/// # Errors
+/// The disk cannot read it. That does not show that it is lost.
+pub fn loaded(name: &str, content: Bytes) -> Result<Bytes, String> {
+    load_pages(&content).map_err(|error| format!("the copy of {name} cannot be read: {error}"))?;
+    Ok(content)
 }
 
 /// The error of a query whose file of windows or events cannot be fetched.
@@ -356,10 +366,11 @@ impl LocalShards {
         let kept = self.running().iter().find_map(|shard| file_of(shard, name));
         let (kept, reader) =
             kept.zip(self.inner.history.get()).ok_or("no running replica here knows that file")?;
-        match kept.content_unless_lost()?.or_else(|| reader.content_here(&kept)) {
-            None => reader.cached_copy(&kept),
-            content => Ok(content),
-        }
+        let content = match kept.content_unless_lost()?.or_else(|| reader.content_here(&kept)) {
+            None => reader.cached_copy(&kept)?,
+            content => content,
+        };
+        content.map(|content| loaded(name, content)).transpose()
     }
 
     /// Returns the local shard that has a file with this name.

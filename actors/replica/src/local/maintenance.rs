@@ -15,6 +15,7 @@ use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::disk::Disk;
 use tallymesh_storage::wal::{Pin, Wal};
+use tallymesh_storage::windows::damaged_blocks_found;
 use tallymesh_storage::{Obstacle, buffers};
 use tallymesh_supervision::{Context, Supervisor};
 
@@ -60,6 +61,7 @@ pub fn start(
             pace: CheckPace::default(),
             log_is_full: false,
             disk_hangs: false,
+            damaged_blocks: 0,
             warned: HashSet::new(),
         };
         maintenance.run(options.tick_interval, context)
@@ -80,6 +82,8 @@ struct Maintenance {
     pace: CheckPace,
     log_is_full: bool,
     disk_hangs: bool,
+    /// The value of [`damaged_blocks_found`] for which all shards have been checked.
+    damaged_blocks: u64,
     /// Metrics for which a warning about their cardinality budget was logged.
     warned: HashSet<(MetricKind, String, String)>,
 }
@@ -94,6 +98,7 @@ impl Maintenance {
         {
             let now = self.clock.monotonic();
             self.check_disk(now);
+            self.stop_damaged_shards();
             if now.saturating_sub(last_tick) >= tick_interval {
                 last_tick = now;
                 if self.free_bytes() >= TICK_FREE_BYTES_MIN {
@@ -138,6 +143,35 @@ impl Maintenance {
                 ),
                 None => tracing::info!("the disk works again: this node can lead shards"),
             }
+        }
+    }
+
+    /// Stops the replicas in whose windows a reader has found damage. A fleet then rebuilds them.
+    fn stop_damaged_shards(&mut self) {
+        let found = damaged_blocks_found();
+        if found == self.damaged_blocks {
+            return;
+        }
+        let mut has_seen_all = true;
+        for Shard { parts, .. } in self.shards.running().iter().map(Arc::as_ref) {
+            // A shard whose disk hangs must not hold up the others.
+            let sources = parts.state.try_read().map(|applied| applied.state.window_sources());
+            has_seen_all &= sources.is_some();
+            if let Some(sources) = sources
+                && let Err(damage) = sources.check_known_damage()
+            {
+                if sources.has_changed() {
+                    parts.stop.set_damaged(&damage);
+                } else {
+                    // The restart reads all its blocks, which shows whether the fault has passed.
+                    parts.stop.set_temporary(&damage);
+                }
+                // An idle Raft group only ends when something fails.
+                parts.replica.trigger_snapshot();
+            }
+        }
+        if has_seen_all {
+            self.damaged_blocks = found;
         }
     }
 

@@ -105,6 +105,15 @@ async fn until_right(fleet: &Fleet, tier: &str) -> Result<()> {
     fleet.until("the sum is right", PATIENCE, is_right).await.map(drop)
 }
 
+async fn until_rebuilt(fleet: &Fleet, node: usize) -> Result<()> {
+    let is_rebuilt = async || {
+        let log = std::fs::read_to_string(&fleet.nodes[node].log).unwrap_or_default();
+        log.contains("rebuilt a damaged replica").then_some(()).ok_or("its log is silent".into())
+    };
+    fleet.until("the replica is rebuilt", PATIENCE, is_rebuilt).await?;
+    until_right(fleet, "hot").await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_windows_do_not_move_to_parquet() -> Result<()> {
     let (fleet, _) = damaged_fleet().await?;
@@ -119,10 +128,19 @@ async fn damaged_windows_are_rebuilt_once_an_audit_has_found_them() -> Result<()
     let (fleet, leader) = damaged_fleet().await?;
     let begun = fleet.http.post(&fleet.nodes[0], "/v1/audit", &Value::Null, PATIENCE).await;
     ensure!(matches!(begun, HttpOutcome::Answered(_)), "{begun:?}");
-    let is_rebuilt = async || {
-        let log = std::fs::read_to_string(&fleet.nodes[leader].log).unwrap_or_default();
-        log.contains("rebuilt a damaged replica").then_some(()).ok_or("its log is silent".into())
+    until_rebuilt(&fleet, leader).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_query_of_damaged_windows_has_them_rebuilt_and_no_answer_is_wrong() -> Result<()>
+{
+    let (fleet, leader) = damaged_fleet().await?;
+    let mut sum = f64::NAN;
+    let is_answered = async || {
+        let answer = first_minute(&fleet, &fleet.nodes[leader]).await;
+        answer.map(|(found, _)| sum = found).map_err(|why| why.to_string())
     };
-    fleet.until("the replica is rebuilt", PATIENCE, is_rebuilt).await?;
-    until_right(&fleet, "hot").await
+    fleet.until("there is an answer", PATIENCE, is_answered).await?;
+    ensure!(sum == VALUE, "the first answer is {sum}");
+    until_rebuilt(&fleet, leader).await
 }

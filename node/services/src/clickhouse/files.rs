@@ -60,7 +60,7 @@ impl<'a> BatchFiles<'a> {
     /// Begins to read pinned windows, unless one of their files is known to fail.
     pub async fn begin(&mut self, pinned: PinnedWindows) -> Result<WindowReader, ReadError> {
         let reader =
-            Feeder::reader(pinned, Wants::ALL).await.map_err(|_| ReadError::Undecodable)?;
+            self.feeder.reader(pinned, Wants::ALL).await.map_err(|_| ReadError::Undecodable)?;
         let known = self.unreadable(&Vec::from_iter(reader.files().cloned()));
         if known.is_empty() { self.feed(reader).await } else { Err(ReadError::Unopened(known)) }
     }

@@ -5,6 +5,7 @@
 //! Copies of immutable data are reused by later queries and deleted when no longer needed.
 
 mod deleted;
+mod history_reads;
 mod remote;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,7 +23,6 @@ use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_lake::Packing;
 use tallymesh_lake::copies::Copies;
-use tallymesh_lake::sized_lru::SizedLru;
 use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
@@ -40,6 +40,7 @@ use crate::config::data_dir::SPILL;
 use crate::config::tables::TableName;
 use crate::documents::replays::changed_ms;
 pub use deleted::DeletedByFile;
+use history_reads::HistoryReads;
 use remote::{Loan, REMOTE_READS_MAX};
 
 /// Folder in the data directory.
@@ -51,12 +52,6 @@ const SHARDS_AT_ONCE: usize = 2;
 const KEPT_TIME: Duration = Duration::from_secs(1_800);
 /// Size of the steps in which a copy is written, in bytes.
 const WRITE_STEP_BYTES: usize = 512 << 10;
-/// Maximum number of file names to remember as verified.
-const CHECKED_MAX: usize = 100_000;
-/// Size of the latest downloads that stay readable, in bytes. Large ones are memory-mapped.
-const DOWNLOADED_BYTES_MAX: u64 = 128 << 20;
-/// The least that one of them counts for, in bytes, which limits their number.
-const DOWNLOAD_BYTES_MIN: u64 = 512 << 10;
 
 /// The copies that exist for a table of one shard.
 struct Copied {
@@ -151,9 +146,7 @@ pub struct Current {
     /// read.
     number: AtomicU64,
     shards: Mutex<BTreeMap<(TableName, ShardId), OfShard>>,
-    /// The latest downloads. SQL reads a file in several parts, and a small `lake.warm` may drop it
-    /// between them.
-    downloaded: Mutex<SizedLru<Bytes>>,
+    history_reads: HistoryReads,
     /// Files on this node that are leased to other nodes for reading.
     loans: Mutex<HashMap<u64, Loan>>,
     /// Limits concurrent reads from other nodes.
@@ -216,7 +209,7 @@ impl Current {
             dir,
             number: AtomicU64::new(0),
             shards: Mutex::default(),
-            downloaded: Mutex::new(SizedLru::new(DOWNLOADED_BYTES_MAX)),
+            history_reads: HistoryReads::default(),
             loans: Mutex::default(),
             remote_reads: Semaphore::new(REMOTE_READS_MAX),
             copiers: Semaphore::new(SHARDS_AT_ONCE),
@@ -277,7 +270,7 @@ impl Current {
             })
         };
         self.shards.lock().retain(|(name, _), of| is_needed(name, of));
-        *self.downloaded.lock() = SizedLru::new(DOWNLOADED_BYTES_MAX);
+        self.history_reads.drop_downloads();
         let now = Instant::now();
         self.loans.lock().retain(|_, loan| loan.until > now);
     }
@@ -454,46 +447,12 @@ impl Current {
                 self.read_remote(*member, *loan, name, range).await
             }
             FileSource::History(kept) => {
-                let content = self.content(kept).await?;
-                let end = usize::try_from(range.end).map_err(|error| error.to_string())?;
-                // The content may be memory-mapped, so this can block on the disk.
-                let read = move || {
-                    content.get(end.saturating_sub(length)..end).map(Bytes::copy_from_slice)
-                };
-                let read =
-                    tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
-                read.ok_or_else(|| format!("{} ends before {end}", kept.file.name))
+                let start = usize::try_from(from).map_err(|error| error.to_string())?;
+                self.history_reads
+                    .read(&self.history, &self.router, kept, start..start.saturating_add(length))
+                    .await
             }
         }
-    }
-
-    /// Reads a file, verifying its checksum only the first time after each audit.
-    async fn content(&self, kept: &KeptFile) -> Result<Bytes, String> {
-        if let Some(content) = self.downloaded.lock().get(&kept.file.name) {
-            return Ok(content.clone());
-        }
-        let was_checked = self.history.checked_for_sql.lock().contains(&kept.file.name);
-        let (own, history) = (kept.clone(), self.history.clone());
-        let read = move || own.content().or_else(|| history.store.as_ref()?.kept(&own.file));
-        let here = tokio::task::spawn_blocking(read).await.ok().flatten();
-        if let Some(content) = here.clone().filter(|_| was_checked) {
-            return Ok(content);
-        }
-        let content = self.history.whole_content(&self.router, kept).await?;
-        if here.is_none() {
-            let bytes = kept.file.bytes.max(DOWNLOAD_BYTES_MIN);
-            self.downloaded.lock().insert(&kept.file.name, content.clone(), bytes);
-        }
-        // It may be another node's copy, and the one here is still damaged.
-        if here.is_some_and(|here| here != content) {
-            return Ok(content);
-        }
-        let mut checked = self.history.checked_for_sql.lock();
-        if checked.len() >= CHECKED_MAX {
-            checked.clear();
-        }
-        checked.insert(kept.file.name.clone());
-        Ok(content)
     }
 }
 

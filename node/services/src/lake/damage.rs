@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tallymesh_lake::is_whole;
 use tallymesh_lake::open::OpenError;
 use tallymesh_protocol::history::HistoryFile;
-use tallymesh_replica::local::{OtherCopies, Unread};
+use tallymesh_replica::local::{OtherCopies, Unread, loaded};
 use tallymesh_storage::windows::KeptFile;
 
 use super::History;
@@ -78,11 +78,12 @@ impl History {
             Ok(bytes) if is_copied || !kept.is_stored() => {
                 let file = kept.file.clone();
                 checked(move || {
+                    let bytes = loaded(&file.name, bytes)?;
                     let bytes = if is_copied { Bytes::copy_from_slice(&bytes) } else { bytes };
                     if is_whole(&file, &bytes) {
                         Ok(bytes)
                     } else {
-                        Err(OpenError::Damaged(file.name))
+                        Err(OpenError::Damaged(file.name).to_string())
                     }
                 })
                 .await

@@ -58,14 +58,6 @@ impl History {
         });
     }
 
-    /// Has every file verified again before it is next read. A mapped file may have been damaged
-    /// since it was opened.
-    pub fn verify_files_anew(&self) {
-        self.open.clear();
-        self.open_events.clear();
-        self.checked_for_sql.lock().clear();
-    }
-
     /// The store, if it is a bucket and has this file.
     pub(super) fn bucket_of(&self, kept: &KeptFile) -> Option<&Store> {
         self.store.as_ref().filter(|store| kept.is_stored() && store.is_bucket())

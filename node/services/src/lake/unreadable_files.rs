@@ -14,6 +14,7 @@ use tallymesh_protocol::hash::{DEFAULT_TENANT, ShardId};
 use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_LOST;
 use tallymesh_protocol::query::events::ShardEventsQuery;
+use tallymesh_replica::local::loaded;
 use tallymesh_storage::raw::{LeavingRaw, NeededRaw};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::windows::KeptFile;
@@ -149,7 +150,8 @@ pub(super) async fn check_no_copy(
         return Err(format!("{} can be read again", file.name));
     }
     if let Some(store) = &history.store
-        && store.cached_copy(file)?.is_some_and(|bytes| is_whole(file, &bytes))
+        && let Some(copy) = store.cached_copy(file)?
+        && is_whole(file, &loaded(&file.name, copy)?)
     {
         return Err(format!("this node has cached {}: run `tallymesh lake repair`", file.name));
     }

@@ -1,7 +1,6 @@
 //! Reads the property columns of a file of raw events. It puts their values back into each event's
 //! JSON, and evaluates filters on a column before the rest of an event is read.
 
-use bytes::Bytes;
 use parquet::basic::Type as Physical;
 use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DoubleType};
 use parquet::errors::ParquetError;
@@ -17,6 +16,7 @@ use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
 
 use super::split::inner;
 use super::{PROPERTIES_KEY, SCHEMA};
+use crate::content::Content;
 use crate::windows::read::column::Column;
 
 /// A property that has a column in a file.
@@ -219,7 +219,7 @@ impl<'a> Early<'a> {
     /// Returns the filters that can be evaluated early in a row group.
     pub fn of(
         filters: &'a [Filter],
-        file: &SerializedFileReader<Bytes>,
+        file: &SerializedFileReader<Content>,
         own: &[OwnColumn],
         group: usize,
     ) -> Vec<Self> {

@@ -20,13 +20,14 @@ use tallymesh_storage::windows::ScanStopped;
 
 use super::TEXTS;
 use super::column_reader::{Early, OwnCells, OwnColumn, invalid, text};
+use crate::content::Content;
 use crate::open::OpenFile;
 use crate::windows::read::column::Column;
 use crate::windows::schema::{VERSION, VERSION_KEY};
 
 pub struct ParquetEvents {
     name: String,
-    file: SerializedFileReader<Bytes>,
+    file: SerializedFileReader<Content>,
     own: Vec<OwnColumn>,
 }
 
@@ -52,12 +53,16 @@ fn looked_at(texts: TextsRead) -> [bool; TEXTS.len()] {
 const PROPERTIES: usize = 8;
 
 impl ParquetEvents {
-    /// Opens a file.
+    /// Opens a file that is in memory.
     ///
     /// # Errors
     /// The bytes are not a file of this kind and version.
     pub fn open(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
-        let file = SerializedFileReader::new(bytes)?;
+        Self::of(name, Content::in_memory(bytes))
+    }
+
+    fn of(name: &str, content: Content) -> Result<Self, ParquetError> {
+        let file = SerializedFileReader::new(content)?;
         let about = file.metadata().file_metadata();
         let version = about
             .key_value_metadata()
@@ -185,8 +190,8 @@ impl ParquetEvents {
 impl OpenFile for ParquetEvents {
     const CONTENT_BYTES_MAX: u64 = 7 << 20;
 
-    fn decode(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
-        Self::open(name, bytes)
+    fn decode(name: &str, content: Content) -> Result<Self, ParquetError> {
+        Self::of(name, content)
     }
 
     fn decoded_bytes(&self) -> usize {

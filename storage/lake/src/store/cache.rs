@@ -154,7 +154,7 @@ impl DiskCache {
             return Ok(None);
         }
         let path = self.dir.join(name);
-        unless_missing(self.disk.read(&path)).map_err(|error| {
+        unless_missing(self.disk.map(&path)).map_err(|error| {
             let path = path.display();
             format!("the cached copy {path} cannot be read: {error}; try again, or delete it")
         })

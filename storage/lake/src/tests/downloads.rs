@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::steps::one_file;
 use super::*;
+use crate::content::Content;
 use crate::open::{OpenCache, OpenFile};
 
 struct Bucket {
@@ -167,7 +168,7 @@ fn only_some_large_files_stay_open() {
     impl OpenFile for Large {
         const CONTENT_BYTES_MAX: u64 = 0;
 
-        fn decode(_: &str, _: Bytes) -> parquet::errors::Result<Self> {
+        fn decode(_: &str, _: Content) -> parquet::errors::Result<Self> {
             Ok(Self)
         }
 
@@ -184,19 +185,43 @@ fn only_some_large_files_stay_open() {
 }
 
 #[test]
-fn an_open_file_that_was_damaged_on_the_disk_is_closed_when_it_is_verified() {
+fn a_file_that_is_damaged_while_it_is_open_fails_the_reads_of_that_part_and_is_closed() {
+    use std::io::Read;
     use std::os::unix::fs::FileExt;
 
-    let (open, (file, bytes)) = (OpenFiles::default(), one_file());
+    use parquet::file::reader::ChunkReader;
+
+    struct Plain(Content);
+    impl OpenFile for Plain {
+        const CONTENT_BYTES_MAX: u64 = 0;
+
+        fn decode(_: &str, content: Content) -> parquet::errors::Result<Self> {
+            Ok(Self(content))
+        }
+
+        fn decoded_bytes(&self) -> usize {
+            0
+        }
+    }
+    const DAMAGED_AT: usize = 1 << 20;
+    let bytes = Vec::from_iter((0..2 << 20).map(|at| (at % 251) as u8));
+    let file = HistoryFile { bytes: 2 << 20, sha256: crate::digest(&bytes), ..one_file().0 };
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("file");
-    // With the padding, it is large enough to be mapped.
-    let padded = [&bytes[..], &vec![0_u8; 2 << 20][..]].concat();
-    std::fs::write(&path, padded).expect("writes");
-    let mapped = tallymesh_storage::disk::RealDisk.read(&path).expect("maps");
-    open.open(&file, mapped.slice(..bytes.len())).expect("opens");
-    assert!(open.get_verified(&file).is_some());
+    std::fs::write(&path, &bytes).expect("writes");
+    let [read_here, idle] = [(); 2].map(|()| OpenCache::<Plain>::default());
+    let mapped = tallymesh_storage::disk::RealDisk.map(&path).expect("maps");
+    let open = read_here.open(&file, mapped.clone()).expect("opens");
+    idle.open(&file, mapped).expect("opens");
+    assert!(idle.get_verified(&file).is_some());
     let on_disk = std::fs::File::options().write(true).open(&path).expect("opens");
-    on_disk.write_all_at(&[bytes[8] ^ 1], 8).expect("writes");
-    assert!(open.get_verified(&file).is_none() && open.get(&file.name).is_none());
+    on_disk.write_all_at(&[bytes[DAMAGED_AT] ^ 1], DAMAGED_AT as u64).expect("writes");
+
+    assert_eq!(open.0.get_bytes(5, DAMAGED_AT - 5).expect("intact"), bytes[5..DAMAGED_AT]);
+    assert!(open.0.get_bytes(2 << 20, 1).is_err() && read_here.get(&file.name).is_some());
+    let mut read = Vec::new();
+    assert!(open.0.get_read(5).expect("begins").read_to_end(&mut read).is_err());
+    assert!(read == bytes[5..DAMAGED_AT], "it ends before the damage");
+    assert!(open.0.get_bytes(5, DAMAGED_AT).is_err() && read_here.get(&file.name).is_none());
+    assert!(idle.get(&file.name).is_some() && idle.get_verified(&file).is_none());
 }

@@ -148,7 +148,8 @@ fn a_block_that_was_damaged_on_the_disk_does_not_leave() {
     let Err(error) = write_at_most(&mut leaving, SHARD, usize::MAX, true) else {
         panic!("the damage was written to a history file")
     };
-    assert!(error.to_string().contains(name.as_str()) && leaving.windows.is_damaged(), "{error}");
+    let is_known = shard.state.window_sources().check_known_damage().is_err();
+    assert!(error.to_string().contains(name.as_str()) && is_known, "{error}");
     let held = shard.state.held(TableOf::Windows(Grain::Minute));
     let (pieces, typing) =
         (held.pieces().iter().map(|of| of.id).collect(), &mut Default::default());

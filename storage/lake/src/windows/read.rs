@@ -9,7 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use parquet::data_type::{DoubleType, Int32Type, Int64Type};
 use parquet::errors::ParquetError;
-use parquet::file::reader::{FileReader, RowGroupReader};
+use parquet::file::reader::{ChunkReader, FileReader, RowGroupReader};
 use parquet::file::serialized_reader::SerializedFileReader;
 use tallymesh_protocol::aggregate::{
     Accumulator, Distinct, Extra, Last, Members, Quantiles, Registers, Wants,
@@ -17,6 +17,7 @@ use tallymesh_protocol::aggregate::{
 use tallymesh_protocol::weight::WEIGHT_ONE;
 use tallymesh_storage::windows::{FileKeys, FileWindow, OpenHistory, ScanStopped, WindowRow};
 
+use crate::content::Content;
 use crate::open::OpenFile;
 use crate::windows::schema::{KEYS_KEY, LAST_ORDER_SHIFT, SCHEMA, VERSION, VERSION_KEY};
 use column::Column;
@@ -33,7 +34,7 @@ const SKETCH_ROWS: usize = 64;
 /// An open file.
 pub struct ParquetHistory {
     name: String,
-    file: SerializedFileReader<Bytes>,
+    file: SerializedFileReader<Content>,
     keys: FileKeys,
 }
 
@@ -42,23 +43,27 @@ fn invalid(what: &str) -> ParquetError {
 }
 
 /// Reads the keys, which are stored after the rows.
-fn read_keys(bytes: &[u8], place: &str) -> Option<FileKeys> {
+fn read_keys(content: &Content, place: &str) -> Option<FileKeys> {
     let (offset, lengths) = place.split_once('+')?;
     let (packed, unpacked) = lengths.split_once('/')?;
     let [offset, packed, unpacked] =
         [offset, packed, unpacked].map(|number| number.parse::<usize>().ok());
-    let packed = bytes.get(offset?..offset?.checked_add(packed?)?)?;
+    let packed = content.get_bytes(offset? as u64, packed?).ok()?;
     let unpacked = unpacked.filter(|unpacked| *unpacked <= KEYS_BYTES_MAX)?;
-    FileKeys::decode(&zstd::bulk::decompress(packed, unpacked).ok()?)
+    FileKeys::decode(&zstd::bulk::decompress(&packed, unpacked).ok()?)
 }
 
 impl ParquetHistory {
-    /// Opens a file.
+    /// Opens a file that is in memory.
     ///
     /// # Errors
     /// The bytes are not a file of this kind and version.
     pub fn open(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
-        let file = SerializedFileReader::new(bytes.clone())?;
+        Self::of(name, Content::in_memory(bytes))
+    }
+
+    fn of(name: &str, content: Content) -> Result<Self, ParquetError> {
+        let file = SerializedFileReader::new(content.clone())?;
         let facts = file.metadata().file_metadata().key_value_metadata();
         let fact = |name: &str| {
             facts
@@ -85,7 +90,7 @@ impl ParquetHistory {
             return Err(invalid("a group has an impossible number of rows"));
         }
         let keys = fact(KEYS_KEY)
-            .and_then(|place| read_keys(&bytes, place))
+            .and_then(|place| read_keys(&content, place))
             .ok_or_else(|| invalid("its keys do not read"))?;
         Ok(Self { name: name.to_owned(), file, keys })
     }
@@ -107,8 +112,8 @@ impl ParquetHistory {
 impl OpenFile for ParquetHistory {
     const CONTENT_BYTES_MAX: u64 = 1 << 20;
 
-    fn decode(name: &str, bytes: Bytes) -> Result<Self, ParquetError> {
-        Self::open(name, bytes)
+    fn decode(name: &str, content: Content) -> Result<Self, ParquetError> {
+        Self::of(name, content)
     }
 
     fn decoded_bytes(&self) -> usize {
@@ -332,7 +337,7 @@ impl GroupRows {
     /// Opens a row group. Returns `None`, without reading the other columns, if none of its rows is
     /// requested.
     fn open(
-        file: &SerializedFileReader<Bytes>,
+        file: &SerializedFileReader<Content>,
         group: usize,
         wants: Wants,
         selection: &Selection<'_>,

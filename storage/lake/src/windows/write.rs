@@ -285,6 +285,7 @@ pub(crate) fn write_some(
     packing: Packing,
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<Vec<Written>, ParquetError> {
+    leaving.windows.load().map_err(|error| ParquetError::General(error.to_string()))?;
     let made = leaving.files().ok_or_else(|| {
         ParquetError::General("a window has a key that the shard does not know".to_owned())
     })?;

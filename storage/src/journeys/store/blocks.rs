@@ -7,6 +7,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,8 @@ use tallymesh_protocol::parcel::{put_bytes, take_bytes};
 use super::Times;
 use super::rows::NumberedRun;
 use crate::StorageError;
-use crate::files::{FileRef, ImmutableFiles};
+use crate::disk::load_pages;
+use crate::files::{Damage, FileRef, ImmutableFiles, Trust, verify};
 
 const BEGINNING: &[u8] = b"TMJB\x01";
 const UNREADABLE: &str =
@@ -47,8 +49,11 @@ pub(super) struct BlockEntry {
 pub(super) struct Block {
     pub entry: BlockEntry,
     content: Bytes,
+    /// The whole file that the content is part of. Empty if the block is new.
+    file: Bytes,
     run: OnceLock<Option<NumberedRun>>,
-    /// Whether the content was damaged after it was first read.
+    trust: Trust,
+    /// Never reset: a later read may be right although an earlier one was not.
     has_changed: AtomicBool,
 }
 
@@ -64,11 +69,18 @@ impl Block {
             bytes: content.len() as u64,
             crc32: crc32fast::hash(&content),
         };
-        Self::of(entry, content)
+        Self::of(entry, content, Bytes::new())
     }
 
-    fn of(entry: BlockEntry, content: Bytes) -> Self {
-        Self { entry, content, run: OnceLock::new(), has_changed: AtomicBool::new(false) }
+    fn of(entry: BlockEntry, content: Bytes, file: Bytes) -> Self {
+        Self {
+            entry,
+            content,
+            file,
+            run: OnceLock::new(),
+            trust: Trust::default(),
+            has_changed: false.into(),
+        }
     }
 
     /// Rows and links together.
@@ -76,32 +88,29 @@ impl Block {
         self.entry.rows + self.entry.links
     }
 
-    /// The rows, or `None` if they are damaged. They are checked when they are first read.
-    pub fn run(&self) -> Option<&NumberedRun> {
-        if self.has_changed.load(Ordering::Relaxed) {
-            return None;
-        }
-        let open =
-            || self.is_whole().then(|| Run::from_stored(&self.content))?.map(NumberedRun::new);
-        self.run.get_or_init(open).as_ref()
-    }
-
-    /// Whether the rows can be read and are still intact. They are read in place, so ask this
-    /// before making a new block of them, whose checksum would hide any damage.
-    pub fn verify(&self) -> bool {
-        self.verify_if_open();
-        self.run().is_some()
-    }
-
-    /// Has [`Self::run`] fail from now on if the rows were damaged after they were first read.
-    pub fn verify_if_open(&self) {
-        if self.run.get().is_some() && !self.is_whole() {
+    /// The rows, or `None` if they are damaged. They are read in place, so they are verified unless
+    /// that was done shortly before `now`.
+    pub fn run_at(&self, now: Option<Duration>) -> Option<&NumberedRun> {
+        let verified = self.trust.verify(&self.content, self.entry.crc32, now);
+        if verified == Err(Damage::Changed) {
             self.has_changed.store(true, Ordering::Relaxed);
         }
+        if verified.is_err() || self.has_changed.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.run.get_or_init(|| Run::from_stored(&self.content).map(NumberedRun::new)).as_ref()
     }
 
-    fn is_whole(&self) -> bool {
-        crc32fast::hash(&self.content) == self.entry.crc32
+    /// Whether the disk can read its whole file now. If one block leaves a file, the others have to
+    /// be copied.
+    pub fn can_leave_file(&self) -> bool {
+        load_pages(&self.file).is_ok()
+    }
+
+    /// Like [`Self::run_at`], but always verifies the rows. Use this to make a new block of them,
+    /// whose checksum would hide any damage.
+    pub fn run(&self) -> Option<&NumberedRun> {
+        self.run_at(None)
     }
 }
 
@@ -193,14 +202,14 @@ impl BlockFile {
 }
 
 fn blocks_in(file: &Bytes) -> Option<Vec<Arc<Block>>> {
+    // This covers the length of the directory, too.
+    load_pages(file.get(..BEGINNING.len() + 16)?).ok()?;
     let (crc32, mut rest) = file.strip_prefix(BEGINNING)?.split_first_chunk()?;
     let directory = take_bytes(&mut rest)?;
-    if crc32fast::hash(directory) != u32::from_le_bytes(*crc32) {
-        return None;
-    }
+    verify(directory, u32::from_le_bytes(*crc32)).ok()?;
     let block = |entry: BlockEntry| {
         let content = file.slice_ref(rest.split_off(..usize::try_from(entry.bytes).ok()?)?);
-        Some(Arc::new(Block::of(entry, content)))
+        Some(Arc::new(Block::of(entry, content, file.clone())))
     };
     serde_json::from_slice::<Vec<BlockEntry>>(directory).ok()?.into_iter().map(block).collect()
 }

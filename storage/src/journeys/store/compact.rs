@@ -104,6 +104,8 @@ struct Packer<'a> {
     written: Vec<Arc<BlockFile>>,
     /// The blocks of old files that are no longer needed.
     dropped: HashSet<*const Block>,
+    /// The blocks that had to stay as they are, although rows of them may have been deleted.
+    outdated: HashSet<*const Block>,
 }
 
 impl Packer<'_> {
@@ -132,8 +134,13 @@ impl Compaction<'_> {
     /// # Errors
     /// I/O errors.
     pub fn run(&self, files: &mut dyn ImmutableFiles) -> Result<Vec<Arc<BlockFile>>, StorageError> {
-        let mut packer =
-            Packer { files, waiting: Vec::new(), written: Vec::new(), dropped: HashSet::new() };
+        let mut packer = Packer {
+            files,
+            waiting: Vec::new(),
+            written: Vec::new(),
+            dropped: HashSet::new(),
+            outdated: HashSet::new(),
+        };
         let mut by_tenant = BTreeMap::<&str, Vec<&Arc<Block>>>::new();
         for block in self.files.iter().flat_map(|file| file.blocks.iter().flatten()) {
             by_tenant.entry(&block.entry.tenant).or_default().push(block);
@@ -149,18 +156,26 @@ impl Compaction<'_> {
             || small().map(|file| file.entry.file.bytes).sum::<u64>() > 2 * MAPPED_BYTES_ABOVE;
         let (mut kept, dropped) = (Vec::new(), std::mem::take(&mut packer.dropped));
         let is_dropped = |block: &Arc<Block>| dropped.contains(&Arc::as_ptr(block));
+        let outdated = std::mem::take(&mut packer.outdated);
+        let has_removals = self.received.iter().any(|one| one.is_removal);
         for file in self.files {
+            let is_outdated = file.blocks.as_ref().map_or(has_removals, |blocks| {
+                blocks.iter().any(|block| outdated.contains(&Arc::as_ptr(block)))
+            });
+            let is_joined = |blocks: &[Arc<Block>]| {
+                joins_small
+                    && is_small(file)
+                    && blocks.iter().take(1).all(|block| block.can_leave_file())
+            };
             match &file.blocks {
-                Some(blocks)
-                    if blocks.iter().any(is_dropped) || (joins_small && is_small(file)) =>
-                {
-                    packer.add(blocks.iter().filter(|block| !is_dropped(block)).cloned())?;
-                }
-                None if file.entry.to_ms < self.gone_ms => {}
+                _ if file.entry.to_ms < self.gone_ms => {}
                 // It may be readable later, and would then bring deleted rows back.
-                None if self.received.iter().any(|one| one.is_removal) => {
+                _ if is_outdated => {
                     let entry = BlockFileRef { is_outdated: true, ..file.entry.clone() };
                     kept.push(Arc::new(BlockFile { entry, blocks: None }));
+                }
+                Some(blocks) if blocks.iter().any(is_dropped) || is_joined(blocks) => {
+                    packer.add(blocks.iter().filter(|block| !is_dropped(block)).cloned())?;
                 }
                 _ => kept.push(file.clone()),
             }
@@ -190,12 +205,14 @@ impl Compaction<'_> {
             let has_expired = is_behind
                 || from_ms < gone_ms
                 || lapsed.iter().any(|own| from_ms < own.1 && to_ms >= own.0);
-            let may_change = has_expired || removals.may_touch(block.entry.times);
-            if to_ms < gone_ms {
+            let may_lose_rows = removals.may_touch(block.entry.times);
+            let may_change = has_expired || may_lose_rows;
+            if may_change && !block.can_leave_file() {
+                packer.outdated.extend(may_lose_rows.then_some(Arc::as_ptr(block)));
+            } else if to_ms < gone_ms {
                 packer.dropped.insert(Arc::as_ptr(block));
             } else if let Some(run) = may_change.then(|| block.run()).flatten()
                 && (has_expired || removals.touches(&run.1))
-                && block.verify()
             {
                 let mut days = Days::default();
                 pour(&run.1, &mut Sieve { to: &mut days, removals, table, gone_ms, order: 0 });
@@ -225,10 +242,13 @@ impl Compaction<'_> {
             let chosen =
                 if *merged_rows < SNAPSHOT_ROWS_MAX { choose(&sizes, is_settled) } else { 0..0 };
             // A damaged block stays as it is.
-            if blocks[chosen.clone()].iter().all(|(block, _)| block.verify()) {
+            let runs = blocks[chosen.clone()]
+                .iter()
+                .map(|(block, _)| block.run().filter(|_| block.can_leave_file()));
+            if let Some(runs) = runs.collect::<Option<Vec<_>>>() {
                 let mut days = Days::default();
+                runs.into_iter().for_each(|run| pour(&run.1, &mut days));
                 for (block, is_new) in blocks.drain(chosen) {
-                    block.run().into_iter().for_each(|run| pour(&run.1, &mut days));
                     *merged_rows += block.size();
                     packer.dropped.extend((!is_new).then_some(Arc::as_ptr(&block)));
                 }
@@ -283,44 +303,97 @@ mod tests {
     use crate::disk::RealDisk;
     use crate::files::ShardFiles;
 
+    const DAY: i64 = 20_454;
+
+    /// A mapped file with two blocks of the same day, one after the other in time.
+    struct Saved {
+        files: ShardFiles,
+        old: Arc<BlockFile>,
+        on_disk: std::fs::File,
+        _dir: tempfile::TempDir,
+    }
+
+    impl Saved {
+        fn new() -> Self {
+            let block = |first: u64| {
+                let mut rows = RunBuilder::default();
+                for n in first..first + 40_000 {
+                    let person = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 2;
+                    rows.push(person, false, DAY * DAY_MS + n as i64, 0);
+                }
+                Arc::new(Block::new("default", Period::Day(DAY), rows.build()))
+            };
+            let dir = tempfile::tempdir().expect("a directory");
+            let mut files = ShardFiles::open(Arc::new(RealDisk), dir.path()).expect("opens");
+            let old = BlockFile::write(&[block(1), block(50_000)], &mut files).expect("writes");
+            assert!(files.is_mapped(&old.entry.file));
+            let path = dir.path().join(&old.entry.file.name);
+            let on_disk = std::fs::File::options().read(true).write(true).open(path);
+            Self { files, old: Arc::new(old), on_disk: on_disk.expect("opens"), _dir: dir }
+        }
+
+        fn block(&self, at: usize) -> &Block {
+            &self.old.blocks.as_ref().expect("can be read")[at]
+        }
+
+        /// Compacts as if no more rows were expected.
+        fn compact(&mut self, gone_ms: i64, received: &[Arc<Received>]) -> Vec<Arc<BlockFile>> {
+            let compaction = Compaction {
+                files: std::slice::from_ref(&self.old),
+                reopened: HashSet::new(),
+                received,
+                tables: &Tables::from([("default".to_owned(), Table::default())]),
+                saved_tables: None,
+                gone_ms,
+                now_ms: DAY * DAY_MS,
+                is_quiet: true,
+            };
+            compaction.run(&mut self.files).expect("writes")
+        }
+
+        fn stays(&mut self, gone_ms: i64) -> bool {
+            matches!(&self.compact(gone_ms, &[])[..], [new] if Arc::ptr_eq(new, &self.old))
+        }
+    }
+
     #[test]
     fn a_block_that_was_damaged_after_its_first_read_is_not_merged() {
-        const DAY: i64 = 20_454;
-        let block = |first: u64| {
-            let mut rows = RunBuilder::default();
-            for n in first..first + 40_000 {
-                let person = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 2;
-                rows.push(person, false, DAY * DAY_MS + n as i64, 0);
-            }
-            Arc::new(Block::new("default", Period::Day(DAY), rows.build()))
-        };
-        let dir = tempfile::tempdir().expect("a directory");
-        let mut files = ShardFiles::open(Arc::new(RealDisk), dir.path()).expect("opens");
-        let old = BlockFile::write(&[block(1), block(50_000)], &mut files).expect("writes");
-        assert!(files.is_mapped(&old.entry.file));
-        let first = old.blocks.as_ref().expect("can be read")[0].clone();
-        assert!(first.run().is_some());
+        let mut saved = Saved::new();
+        assert!(saved.block(0).run().is_some());
+        let (at, mut byte) = (saved.old.entry.file.bytes / 4, [0]);
+        saved.on_disk.read_exact_at(&mut byte, at).expect("reads");
+        saved.on_disk.write_all_at(&[byte[0] ^ 1], at).expect("writes");
+        assert!(saved.stays(0));
+        saved.on_disk.write_all_at(&byte, at).expect("writes");
+        assert!(saved.block(0).run().is_none(), "the disk is not trusted again");
+    }
 
-        let (path, at) = (dir.path().join(&old.entry.file.name), old.entry.file.bytes / 4);
-        let flipped = std::fs::read(&path).expect("reads")[at as usize] ^ 1;
-        let on_disk = std::fs::File::options().write(true).open(&path).expect("opens");
-        on_disk.write_all_at(&[flipped], at).expect("writes");
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_that_the_disk_cannot_read_stays_until_it_expires_or_misses_a_deletion() {
+        use tallymesh_protocol::parcel::Section;
 
-        let old = [Arc::new(old)];
-        let tables = Tables::from([("default".to_owned(), Table::default())]);
-        let compaction = Compaction {
-            files: &old,
-            reopened: HashSet::new(),
-            received: &[],
-            tables: &tables,
-            saved_tables: None,
-            gone_ms: 0,
-            now_ms: DAY * DAY_MS,
-            is_quiet: true,
-        };
-        let new = compaction.run(&mut files).expect("writes");
-        assert!(new.len() == 1 && Arc::ptr_eq(&new[0], &old[0]), "the file stays as it is");
-        assert!(first.run().is_none(), "queries fail instead of reading it");
+        use super::super::Head;
+        use super::super::kinds::Kinds;
+
+        let (mut saved, now) = (Saved::new(), Some(std::time::Duration::ZERO));
+        assert!(saved.block(1).run_at(now).is_some());
+        let mut content = vec![0; saved.old.entry.file.bytes as usize];
+        saved.on_disk.read_exact_at(&mut content, 0).expect("reads");
+        saved.on_disk.set_len(content.len() as u64 / 4 * 3).expect("truncates");
+        assert!(saved.block(1).run().is_none() && saved.block(1).run_at(now).is_none());
+
+        // The second block would have to be copied once the first has expired.
+        assert!(saved.stays(0) && saved.stays(DAY * DAY_MS + 45_000));
+        assert!(saved.compact((DAY + 1) * DAY_MS, &[]).is_empty());
+        let section =
+            Section { tenant: "default", erased: vec![7], keys: Vec::new(), rows: &[], links: &[] };
+        let removal = Received::new(&mut Head::default(), &mut Kinds::default(), section, true);
+        let new = saved.compact(0, &[Arc::new(removal)]);
+        assert!(matches!(&new[..], [new] if new.entry.is_outdated && new.blocks.is_none()));
+
+        saved.on_disk.write_all_at(&content, 0).expect("writes");
+        assert!(saved.block(1).run().is_some(), "the fault has passed");
     }
 
     #[test]

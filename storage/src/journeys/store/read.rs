@@ -1,6 +1,7 @@
 //! Answers a query from stored rows. They are pinned under the shard's lock and read without it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tallymesh_journeys::RunBuilder;
 use tallymesh_protocol::query::journeys::{
@@ -29,6 +30,7 @@ pub struct PinnedJourneys {
     files: Vec<Arc<BlockFile>>,
     own: Option<Arc<OwnRetention>>,
     log_time_ms: i64,
+    now: Option<Duration>,
 }
 
 impl JourneyStore {
@@ -49,6 +51,7 @@ impl JourneyStore {
             files: self.files.clone(),
             own,
             log_time_ms,
+            now: None,
         })
     }
 }
@@ -58,6 +61,13 @@ fn is_asked(asked: &ShardRowsQuery, (from_ms, to_ms): Times) -> bool {
 }
 
 impl PinnedJourneys {
+    /// Sets the time of the monotonic clock. Rows that were verified shortly before it are then not
+    /// verified again.
+    #[must_use]
+    pub fn at(self, now: Duration) -> Self {
+        Self { now: Some(now), ..self }
+    }
+
     /// Returns the runs that overlap the time range of a query.
     ///
     /// # Errors
@@ -161,7 +171,7 @@ impl PinnedJourneys {
             for block in
                 blocks.filter(|one| one.entry.tenant == asked.tenant && is_needed(one.entry.times))
             {
-                let run = block.run().ok_or(RowsDamaged)?;
+                let run = block.run_at(self.now).ok_or(RowsDamaged)?;
                 if removals.may_touch(block.entry.times) && removals.touches(&run.1) {
                     let mut rest = RunBuilder::default();
                     pour(&run.1, &mut Sieve { to: &mut rest, removals, table, gone_ms, order: 0 });

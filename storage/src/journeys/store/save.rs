@@ -135,12 +135,6 @@ impl JourneyStore {
 }
 
 impl JourneysSave {
-    /// Verifies the blocks that queries have read, so that they stop reading damaged ones.
-    pub fn verify_open_blocks(&self) {
-        let blocks = self.files.iter().filter_map(|file| file.blocks.as_ref()).flatten();
-        blocks.for_each(|block| block.verify_if_open());
-    }
-
     fn encoded_kinds(&self) -> Vec<u8> {
         let mut out = KINDS_BEGINNING.to_vec();
         kinds::encode(&self.tables, &mut out);

@@ -1,5 +1,7 @@
 //! Answers queries from windows: those in memory first, then those in history files.
 
+use std::time::Duration;
+
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::answer::{OtherEvents, PartialAnswer, Tiers};
@@ -33,6 +35,8 @@ pub struct WindowsRead {
     asked: Option<ShardQuery>,
     may_be_beyond: bool,
     wants: Wants,
+    /// See [`super::PinnedQuery::at`].
+    pub now: Option<Duration>,
     buckets: u32,
     cells_max: usize,
     metric_known: bool,
@@ -57,6 +61,7 @@ impl ShardState {
             asked: (!remaining.files().is_empty()).then(|| query.clone()),
             may_be_beyond: selection.may_be_beyond,
             wants: query.wants,
+            now: None,
             buckets: plan.buckets,
             cells_max: query.cells_max,
             metric_known: selection.metric_known,
@@ -153,11 +158,11 @@ impl WindowsRead {
             None => CellMap::for_query(groups, self.buckets, self.cells_max, self.wants),
             Some(_) => CellMap::new(groups, self.buckets, self.cells_max),
         };
-        self.view.scan(self.wants, &mut self.cells, should_stop)?;
+        self.view.scan(self.wants, self.now, &mut self.cells, should_stop)?;
         self.tiers.hot = self.cells.has_cells();
         let Some(others) = self.others.take() else { return Ok(()) };
         let mut counts = CellMap::new(2, 1, 2);
-        others.scan(Wants::default(), &mut counts, should_stop)?;
+        others.scan(Wants::default(), self.now, &mut counts, should_stop)?;
         for cell in counts.into_cells() {
             let OtherEvents { counted, unjudged, .. } = &mut self.other;
             *(if cell.group == SELECTED { counted } else { unjudged }) += cell.values.count;

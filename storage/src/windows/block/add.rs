@@ -1,6 +1,6 @@
 //! Adds a stored window to the cell of an answer.
 
-use tallymesh_protocol::aggregate::{Accumulator, Extra, Quantiles, Wants};
+use tallymesh_protocol::aggregate::{Accumulator, Quantiles, Wants};
 
 use super::{WindowRef, WindowValues};
 
@@ -11,8 +11,8 @@ pub(crate) fn add_window(cell: &mut Accumulator, window: WindowRef<'_>, wants: W
         return;
     }
     let reads_values = wants.values || wants.last || wants.quantiles;
-    if let Some(Extra { events, values }) = window.extra() {
-        cell.add_extra(Extra { events, values: if reads_values { values } else { 0 } });
+    if let Some(extra) = window.extra(reads_values) {
+        cell.add_extra(extra);
     }
     if reads_values && let Some(values) = window.values() {
         cell.value_count += values.count;

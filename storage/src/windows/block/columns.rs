@@ -278,7 +278,7 @@ fn check_sketch(bytes: &[u8]) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// The windows of one block, sorted by start and key.
+/// The windows of one block, sorted by start and key. `sections.rs` relies on the order of the fields.
 #[derive(Archive, Serialize, Debug)]
 pub(in crate::windows) struct Columns {
     pub grain: Grain,

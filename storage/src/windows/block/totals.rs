@@ -5,6 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -12,7 +13,9 @@ use tallymesh_protocol::aggregate::{Accumulator, Distinct, IdentitySet, Last, Qu
 use tallymesh_protocol::time::Grain;
 
 use super::add::{add_bins, add_window};
+use super::sections::Sections;
 use super::{Block, WindowRef};
+use crate::StorageError;
 
 /// Memory for the cached totals of one shard, in bytes. Totals that do not fit are computed again
 /// for each query.
@@ -239,18 +242,24 @@ pub(crate) fn sketches_are_whole(grain: Grain) -> bool {
     grain == Grain::Minute
 }
 
+/// Totals, or the damage in the block that they would be computed from.
+type Found<T> = Result<Arc<CachedTotals<T>>, StorageError>;
+
 /// Computes and caches the totals of one block.
 pub(crate) struct Totaller<'a> {
     pub block: &'a Block,
     pub classes: &'a Classes,
     pub budget: &'a Arc<Budget>,
+    /// By the monotonic clock.
+    pub now: Option<Duration>,
 }
 
 impl Totaller<'_> {
     /// Number of events by window start.
-    pub fn counts(&self) -> Arc<CachedTotals<u64>> {
+    pub fn counts(&self) -> Found<u64> {
         self.find(
             |l| &l.counts,
+            Sections::COUNTS,
             || self.add_up(false, |total: &mut u64, window| *total += window.count(), |n| n),
             |_| 0,
         )
@@ -258,15 +267,15 @@ impl Totaller<'_> {
 
     /// Returns the difference that weights make to the counts, in millionths. Only used for blocks
     /// with weights.
-    pub fn extras(&self) -> Arc<CachedTotals<i128>> {
+    pub fn extras(&self) -> Found<i128> {
         let add = |total: &mut i128, window: WindowRef<'_>| {
-            *total += window.extra().map_or(0, |extra| extra.events)
+            *total += window.extra(false).map_or(0, |extra| extra.events)
         };
-        self.find(|l| &l.extras, || self.add_up(false, add, |n| n), |_| 0)
+        self.find(|l| &l.extras, Sections::COUNTS, || self.add_up(false, add, |n| n), |_| 0)
     }
 
     /// Values by window start.
-    pub fn values(&self) -> Arc<CachedTotals<ValueTotal>> {
+    pub fn values(&self) -> Found<ValueTotal> {
         let wants = Wants { values: true, last: true, ..Wants::default() };
         let finish = |a: Accumulator| {
             let extra = a.extra.as_ref().map_or(0, |extra| extra.values);
@@ -282,6 +291,7 @@ impl Totaller<'_> {
         };
         self.find(
             |l| &l.values,
+            Sections::VALUES,
             || {
                 self.add_up(
                     false,
@@ -294,34 +304,41 @@ impl Totaller<'_> {
     }
 
     /// Users by window start, or of the whole block.
-    pub fn users(&self) -> Arc<CachedTotals<Arc<IdentitySet>>> {
+    pub fn users(&self) -> Found<Arc<IdentitySet>> {
         let add = |set: &mut Distinct, window: WindowRef<'_>| window.users().add_to(set);
         self.find(
             |l| &l.users,
+            Sections::USERS,
             || self.add_up(self.is_whole(), add, |s| self.set(s)),
             |s| s.bytes(),
         )
     }
 
     /// Sessions by window start, or of the whole block.
-    pub fn sessions(&self) -> Arc<CachedTotals<Arc<IdentitySet>>> {
+    pub fn sessions(&self) -> Found<Arc<IdentitySet>> {
         let add = |set: &mut Distinct, window: WindowRef<'_>| window.sessions().add_to(set);
         self.find(
             |l| &l.sessions,
+            Sections::SESSIONS,
             || self.add_up(self.is_whole(), add, |s| self.set(s)),
             |s| s.bytes(),
         )
     }
 
     /// Bins by window start, or of the whole block.
-    pub fn quantiles(&self) -> Arc<CachedTotals<Arc<Quantiles>>> {
+    pub fn quantiles(&self) -> Found<Arc<Quantiles>> {
         let add = |bins: &mut Quantiles, window: WindowRef<'_>| {
             if let Some(values) = window.values() {
                 add_bins(bins, window, &values);
             }
         };
         let bytes = |bins: &Arc<Quantiles>| size_of::<Quantiles>() + bins.heap_bytes();
-        self.find(|l| &l.quantiles, || self.add_up(self.is_whole(), add, Arc::new), bytes)
+        self.find(
+            |l| &l.quantiles,
+            Sections::BINS,
+            || self.add_up(self.is_whole(), add, Arc::new),
+            bytes,
+        )
     }
 
     fn set(&self, set: Distinct) -> Arc<IdentitySet> {
@@ -336,15 +353,19 @@ impl Totaller<'_> {
     fn find<T>(
         &self,
         slot: impl Fn(&Level) -> &Slot<T>,
+        read: Sections,
         make: impl FnOnce() -> Totals<T>,
         bytes_behind: impl Fn(&T) -> usize,
-    ) -> Arc<CachedTotals<T>> {
+    ) -> Found<T> {
         let derived = self.block.derived();
         derived.used.store(true, Ordering::Relaxed);
         let slot = slot(derived.level(self.classes.by));
         if let Some(kept) = &*slot.lock() {
-            return kept.clone();
+            return Ok(kept.clone());
         }
+        // Totals outlast any trust in a saved block. The sources of a new one are verified by the
+        // next snapshot.
+        self.block.sources.verify_sections(read, self.now.filter(|_| !self.block.is_saved()))?;
         // Computed without the lock. Two queries may do the same work, but nobody waits.
         let totals = make();
         let behind: usize = totals.entries.iter().map(|(_, total)| bytes_behind(total)).sum();
@@ -358,7 +379,7 @@ impl Totaller<'_> {
         } else {
             self.budget.short.store(true, Ordering::Relaxed);
         }
-        kept
+        Ok(kept)
     }
 
     fn add_up<A: Default, T>(

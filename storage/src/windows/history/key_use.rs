@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::StorageError;
 use crate::windows::WindowStore;
 use crate::windows::block::Block;
+use crate::windows::block::sections::Sections;
 use crate::windows::block::sources::Sources;
 
 /// Everything that refers to keys, at one log index.
@@ -25,16 +26,11 @@ impl WindowStore {
 }
 
 impl KeyUse {
-    /// Reads every byte of all blocks.
+    /// For each key id, whether the key is in use. Reads the keys of every block.
     ///
     /// # Errors
-    /// Damage. The next snapshot then fails, too.
-    pub fn verify(&self) -> Result<(), StorageError> {
-        Sources::union(self.blocks.iter().map(|block| &block.sources)).verify()
-    }
-
-    /// For each key id, whether the key is in use. Reads every block.
-    pub fn keys(&self) -> Vec<bool> {
+    /// A block is damaged. It may hide a key, which all replicas would then forget.
+    pub fn keys(&self) -> Result<Vec<bool>, StorageError> {
         let mut used = Vec::new();
         let mut note = |key: u32| {
             let key = key as usize;
@@ -43,11 +39,12 @@ impl KeyUse {
             }
             used[key] = true;
         };
-        self.blocks
-            .iter()
-            .flat_map(|block| block.columns().keys.iter())
-            .for_each(|key| note(key.to_native()));
+        let sources = Sources::union(self.blocks.iter().map(|block| &block.sources));
+        sources.verify_sections(Sections::COUNTS, None)?;
+        for block in &self.blocks {
+            block.columns().keys.iter().for_each(|key| note(key.to_native()));
+        }
         self.open.iter().for_each(|key| note(*key));
-        used
+        Ok(used)
     }
 }

@@ -235,14 +235,17 @@ impl Leaving {
     /// them, and before those are proposed.
     ///
     /// # Errors
-    /// Damage. The next snapshot of these blocks then fails, too.
+    /// Damage. The shard then stops.
     pub fn verify(&self) -> Result<(), StorageError> {
         Sources::union(self.blocks.iter().map(|block| &block.sources)).verify()
     }
 
-    /// Whether [`Self::verify`] has failed. Reads nothing.
-    pub fn is_damaged(&self) -> bool {
-        self.blocks.iter().any(|block| block.sources.has_failed())
+    /// Loads the pages of the blocks. Call it before reading them.
+    ///
+    /// # Errors
+    /// The disk cannot read one.
+    pub fn load(&self) -> Result<(), StorageError> {
+        self.blocks.iter().try_for_each(|block| block.sources.load())
     }
 
     /// The log command that replaces the blocks by these files.

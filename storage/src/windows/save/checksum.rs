@@ -2,6 +2,7 @@
 
 use super::WindowsSave;
 use crate::checksum;
+use crate::files::crc32_of;
 use crate::windows::OpenRow;
 use crate::windows::partition::Stored;
 
@@ -10,7 +11,8 @@ impl WindowsSave {
     /// the order in which values were added, depend only on the sequence of calls.
     pub fn checksum(&self) -> u64 {
         let of_block = |stored: &Stored| {
-            u64::from(crc32fast::hash(stored.block.bytes())) << 1 | u64::from(stored.rolled_up)
+            let crc32 = crc32_of(stored.block.bytes()).map_or(u64::MAX, u64::from);
+            crc32 << 1 | u64::from(stored.rolled_up)
         };
         let partitions =
             self.partitions.iter().flat_map(|(grain, start_ms, last_write_ms, blocks)| {

@@ -151,7 +151,7 @@ fn rotten(now_ms: i64, is_loaded: bool) -> (WindowStore, MemoryFiles) {
     if is_loaded {
         store = WindowStore::load(&saved.manifest, settings(), &files).expect("loads");
     }
-    assert!(store.key_use().verify().is_ok());
+    assert!(store.sources().verify().is_ok());
     let mut bytes = files.files["blocks-0"].to_vec();
     let at = bytes.windows(8).position(|word| word == VALUE.to_le_bytes()).expect("the sum");
     bytes[at] ^= 1;
@@ -193,8 +193,8 @@ fn a_damaged_block_is_not_copied_to_another_file() {
 }
 
 #[test]
-fn damage_that_a_search_for_keys_finds_fails_the_next_snapshot() {
+fn damage_that_a_reader_finds_fails_the_next_snapshot() {
     let (store, mut files) = rotten(T0 + 10 * MINUTE_MS, false);
-    assert!(store.key_use().verify().is_err());
+    assert!(store.sources().verify().is_err());
     assert_not_saved(&store, &mut files);
 }

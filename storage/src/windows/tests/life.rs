@@ -460,7 +460,7 @@ fn too_many_cells_and_cancelling_stop_a_scan() {
     store.tick(T0 + HOUR_MS);
     let mut cells = CellMap::new(100, 1, 100);
     assert_eq!(
-        store.view(&one, groups()).scan(Wants::ALL, &mut cells, &|| true),
+        store.view(&one, groups()).scan(Wants::ALL, None, &mut cells, &|| true),
         Err(ScanStopped::Cancelled)
     );
     store.scan(&one, Wants::ALL, groups(), &mut cells).expect("as many as allowed");

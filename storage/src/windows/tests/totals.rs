@@ -44,7 +44,7 @@ fn answers(
 ) -> BTreeMap<(u32, u32), Accumulator> {
     let mut gathered = CellMap::for_query(2, plan.buckets, 1 << 20, wants);
     let view = store.view(plan, groups);
-    view.scan(wants, &mut gathered, &|| false).expect("few cells");
+    view.scan(wants, None, &mut gathered, &|| false).expect("few cells");
     let (cells, counts) = view.finish(gathered);
     cells.into_iter().chain(counts.cells()).map(|c| ((c.group, c.bucket), c.values)).collect()
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::query::audit::Layer;
-use tallymesh_storage::shard::audit::{CopyAudit, ShardCopy, Unknown, audit};
+use tallymesh_storage::shard::audit::{CopyAudit, ShardCopy, audit};
 
 use crate::local::LocalShards;
 use crate::local::replicas::Slot;
@@ -34,9 +34,15 @@ impl LocalShards {
             }
         };
         let (log, replica) = (LogEnd::new(&self.inner.log, shard), running.parts.replica.clone());
-        let (local, parts) = (self.clone(), running.parts.clone());
+        let local = self.clone();
         let work = move || {
             let parts = &running.parts;
+            // They are read in place, so comparing damaged windows could crash the process.
+            let sources = parts.state.read().state.window_sources();
+            if let Err(damage) = sources.verify() {
+                return Ok(CopyAudit::of_damaged_windows(&damage));
+            }
+            drop(sources);
             let memory = || {
                 let applied = parts.state.read();
                 (!parts.stop.has_partial_entry()).then(|| applied.state.in_memory())
@@ -50,22 +56,7 @@ impl LocalShards {
             };
             audit(&copy, &period, &|| should_stop.load(Ordering::Relaxed))
         };
-        let blocking = self.options().blocking;
-        let found = blocking.run(work).await;
-        // Damage can also keep an audit from finishing, or make it panic.
-        let is_suspect = match &found {
-            Ok(Ok(found)) => found.differences.total > 0,
-            Ok(Err(Unknown::Cancelled | Unknown::Stopped)) => false,
-            Ok(Err(_)) | Err(_) => true,
-        };
-        if is_suspect {
-            let in_place = parts.state.read().state.in_place();
-            if let Ok(Err(damage)) = blocking.run(move || in_place.verify()).await {
-                parts.stop.set_by_storage(&damage);
-                // An idle Raft group only ends when something fails.
-                replica.trigger_snapshot();
-            }
-        }
+        let found = self.options().blocking.run(work).await;
         let found = found?.map_err(|why| format!("shard {shard}: {why}"))?;
         if found.differences.told.iter().any(|difference| difference.layer == Layer::Log) {
             // With a new snapshot, the damaged part of the log is not needed any more.

@@ -72,7 +72,11 @@ impl QueryRun {
         }
         Ok(MetricScan {
             run: self.clone(),
-            pinned: applied.state.prepare(&self.query).with_identities(self.identities),
+            pinned: applied
+                .state
+                .prepare(&self.query)
+                .with_identities(self.identities)
+                .at(self.now()),
             watermark_ms: applied.state.watermark_at_ms(closed_timestamp_ms),
             gaps: Vec::new(),
         })
@@ -102,8 +106,8 @@ impl QueryRun {
             )
             .limit(cells_max as u64),
             QueryFailed::Cancelled => timed_out(),
-            QueryFailed::History => {
-                unavailable("a part of the range is in a file of history that cannot be read")
+            QueryFailed::History | QueryFailed::Damaged => {
+                range_unread("it is damaged on this node, whose log names it")
             }
             QueryFailed::TooMuch { bytes, bytes_max } => Problem::new(
                 ErrorCode::BadRange,

@@ -116,16 +116,10 @@ impl History {
         .await;
         let (written, leaving) = match written {
             Ok((Ok(written), leaving)) => (written, leaving),
-            Ok((Err(error), leaving)) => {
+            Ok((Err(error), _)) => {
                 tracing::error!(
                     %shard, %error, "cannot move windows to a history file: writing failed"
                 );
-                if leaving.windows.is_damaged()
-                    && let Some(running) = router.local().shard(shard)
-                {
-                    // The snapshot fails, which stops the replica as damaged.
-                    running.parts.replica.trigger_snapshot();
-                }
                 return false;
             }
             // The task panicked, and the panic has been logged.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_storage::disk::load_pages;
 use tallymesh_storage::disk::unless_missing;
 use tallymesh_storage::windows::KeptFile;
 
@@ -119,7 +120,9 @@ impl TableStorage {
         let content = self.history.whole_content(router, kept).await?;
         // If the local file is damaged, it is not linked; the content from another replica is
         // written instead.
-        let saved = kept.saved_as().filter(|_| kept.content().as_ref() == Some(&content));
+        let saved = kept.saved_as().filter(|_| {
+            kept.content().is_some_and(|here| load_pages(&here).is_ok() && here == content)
+        });
         let source =
             saved.map(|saved| self.data_dir.join("shards").join(shard.to_string()).join(saved));
         on_disk(move || {

@@ -31,6 +31,7 @@ impl LocalShards {
         let Some(pinned) = self.look_here(cluster, shard, until, pin).await? else {
             return Ok(StoredRows::default());
         };
+        let pinned = pinned.at(self.options().clock.monotonic());
         match self.run_with_permit(until, move |_| pinned.find(&asked)).await? {
             Ok(found) => Ok(found),
             Err(RowsDamaged) => {

@@ -104,8 +104,18 @@ impl Feeder {
     ///
     /// # Errors
     /// [`FeedError::Undecodable`].
-    pub async fn reader(pinned: PinnedWindows, wants: Wants) -> Result<WindowReader, FeedError> {
-        blocking(move || pinned.reader(wants, DECODED_BYTES_MAX)).await
+    pub async fn reader(
+        &mut self,
+        pinned: PinnedWindows,
+        wants: Wants,
+    ) -> Result<WindowReader, FeedError> {
+        let now = self.router.clock().monotonic();
+        let begin =
+            move || pinned.verify(wants, now).map(|()| pinned.reader(wants, DECODED_BYTES_MAX));
+        blocking(begin).await?.map_err(|error| {
+            tracing::error!(%error, "windows cannot be read");
+            FeedError::Undecodable
+        })
     }
 
     /// Whether the file is open already, and so needs no download.
@@ -178,7 +188,7 @@ impl Feeder {
         mut all: T,
         mut add: impl FnMut(&mut T, WindowRow, &ExtraKeys) + Send + 'static,
     ) -> Result<T, FeedError> {
-        let mut reader = Self::reader(pinned, wants).await?;
+        let mut reader = self.reader(pinned, wants).await?;
         while !reader.is_finished() {
             reader = self.feed(reader).await?;
             (reader, all, add) = blocking(move || {
