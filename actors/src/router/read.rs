@@ -125,6 +125,14 @@ impl ShardRouter {
         self.list_event_names(tenant).await.items
     }
 
+    /// Like [`Self::event_names`], but `None` if a shard is left out, which may know any name.
+    pub async fn all_event_names(&self, tenant: &Tenant) -> Option<Vec<String>> {
+        let lacks_shard = self.cluster().is_none()
+            && self.local().shards_here().len() < usize::from(self.shards());
+        let listed = self.list_event_names(tenant).await;
+        (!lacks_shard && listed.missing.is_none()).then_some(listed.items)
+    }
+
     async fn list_event_names(&self, tenant: &Tenant) -> Listed<String> {
         let local = self.local();
         let Some(cluster) = self.cluster() else {

@@ -358,13 +358,16 @@ impl Run {
     /// Checks that the event names in these steps are known. `field` is their parameter.
     ///
     /// # Errors
-    /// 404 for an event name that was never sent, with the most similar known one.
+    /// 404 for an event name that was never sent, with the most similar known one. Not while a
+    /// shard is unavailable.
     async fn check_steps(&self, field: &str, steps: &[&Step]) -> Result<(), Problem> {
         if steps.is_empty() {
             return Ok(());
         }
         let router = &self.service().shared.router;
-        let known = router.event_names(&self.caller().tenant).await;
+        let Some(known) = router.all_event_names(&self.caller().tenant).await else {
+            return Ok(());
+        };
         let definitions = router.definitions_of(&self.caller().tenant);
         // Event names beyond the cardinality budget are counted as `__other__`.
         let is_known = |name: &str| {

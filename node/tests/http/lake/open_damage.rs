@@ -113,6 +113,8 @@ async fn truncated_windows_fail_the_query_and_stop_their_shard() {
         }
     })
     .await;
+    let funnel = node.get("/v1/funnel?steps=view,view&range=7d&partial=allow").await;
+    assert_eq!(funnel.body["receipt"]["complete"], false, "the name is not unknown: {funnel:?}");
 }
 
 #[cfg(target_os = "linux")]
