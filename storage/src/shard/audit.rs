@@ -50,15 +50,15 @@ const LOG_AHEAD_BYTES_MAX: usize = 64 << 20;
 const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next snapshot, which was \
                           requested, makes this part of the log unnecessary. Check the disk, and \
                           repeat the audit in a minute.";
-const FILES_ADVICE: &str = "This copy cannot be loaded again. Check the disk. If queries read the \
-                            damage, their answers may have been wrong, and the shard has stopped. \
-                            In a cluster the copy is rebuilt from the others, at the latest when \
-                            you restart the node. On a single node, restore the file from a backup \
-                            and restart: a file of this name never changes.";
-const ROWS_ADVICE: &str = "Earlier funnels and other journeys may have been wrong. They now do \
-                           without these rows. Check the disk. In a cluster this copy is rebuilt \
-                           from the others automatically. On a single node, restore the file from \
-                           a backup and restart: a file of this name never changes.";
+const FILES_ADVICE: &str = "This copy cannot be loaded again. Check the disk. If its windows are \
+                            damaged, the shard has stopped. In a cluster the copy is rebuilt from \
+                            the others, at the latest when you restart the node. On a single node, \
+                            restore the file from a backup and restart: a file of this name never \
+                            changes.";
+const ROWS_ADVICE: &str = "Funnels and other journeys do without these rows. Check the disk. In a \
+                           cluster this copy is rebuilt from the others automatically. On a single \
+                           node, restore the file from a backup and restart: a file of this name \
+                           never changes.";
 const HISTORY_ADVICE: &str = "In a cluster this copy is rebuilt from the others automatically, \
                               and they answer meanwhile. Check the disk. On a single node, \
                               queries that need this file fail, and all others are answered: \

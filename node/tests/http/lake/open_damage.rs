@@ -29,11 +29,12 @@ fn flip_in_place(node: &TestNode, name: &str) {
 
 /// Starts a node that has yesterday's events in its files. Also returns a way to let so much time
 /// pass that nothing is trusted any more.
-async fn node_with_people() -> (TestNode, impl Fn()) {
+async fn node_with_people(shards: u16) -> (TestNode, impl Fn()) {
     let clock = ForwardClock::new();
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let mut node = TestNode::start_on(machine, |config| {
         roomy(config);
+        config.cluster.shards = shards;
         config.windows.lateness = Period::seconds(1);
     })
     .await;
@@ -71,17 +72,17 @@ async fn a_damaged_part_of_a_history_file_is_not_read() {
     let list = async || node.get(&format!("/v1/events?{AUDITED}&search=0123&limit=200")).await;
     assert!(sql("event").await.is_ok() && list().await.is_ok());
 
-    // Only the text is there. With one bit flipped, it still decompresses.
+    // Nearly all of the file is the text.
     flip_in_place(&node, "/rollups-");
     assert!(sql("user_id").await.is_ok());
-    for answer in [sql("properties").await, list().await] {
-        assert!(!answer.is_ok(), "{}", answer.status);
-    }
+    let refused = sql("properties").await;
+    assert!(refused.body["detail"].to_string().contains("different checksum"), "{refused:?}");
+    assert_eq!(list().await.problem(), (503, "shard_unavailable"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_journey_rows_give_way_to_raw_events() {
-    let (node, end_trust) = node_with_people().await;
+    let (node, end_trust) = node_with_people(1).await;
     let funnel = async |window: &str| {
         let path = format!("/v1/funnel?steps=view,view&range=7d&window={window}");
         let mut answer = node.get(&path).await.body;
@@ -99,7 +100,7 @@ async fn damaged_journey_rows_give_way_to_raw_events() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn truncated_windows_fail_the_query_and_stop_their_shard() {
-    let (node, end_trust) = node_with_people().await;
+    let (node, end_trust) = node_with_people(2).await;
     let path = "/v1/query?metric=view&range=3d&group_by=source&agg=events,users&partial=fail";
     assert_eq!(node.get(path).await.body["data"][0]["values"]["events"], PEOPLE);
 
@@ -120,7 +121,7 @@ async fn truncated_windows_fail_the_query_and_stop_their_shard() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_events_that_the_disk_cannot_read_are_not_taken_for_lost() {
-    let (node, _) = node_with_people().await;
+    let (node, _) = node_with_people(1).await;
     largest(&node, "/events-").0.set_len(1 << 18).expect("truncates");
     let found = node.get("/v1/events?range=3d&search=nowhere").await;
     assert_eq!(found.problem(), (503, "shard_unavailable"));

@@ -145,6 +145,19 @@ fn totals_are_not_made_of_a_block_that_is_only_trusted() {
 }
 
 #[test]
+fn a_query_of_cached_totals_verifies_the_directory_and_nothing_else() {
+    let (mut saved, later) = (Saved::new(), NOW.map(|now| now + TRUSTED_FOR_MAX));
+    // The start times come first, after the headers of the file and the block.
+    for (at, is_read) in [(32, true), (saved.place_of(VALUE.to_le_bytes()), false)] {
+        let mut store = saved.load();
+        let right = answer(&store, whole_metric(), values(), NOW);
+        saved.flip(&mut store, at);
+        let expected = if is_read { Err(ScanStopped::Damaged) } else { right };
+        assert_eq!(answer(&store, whole_metric(), values(), later), expected);
+    }
+}
+
+#[test]
 fn no_key_counts_as_unused_because_of_damage() {
     let mut saved = Saved::new();
     let mut store = saved.load();
