@@ -209,11 +209,16 @@ impl Compaction<'_> {
             let may_change = has_expired || may_lose_rows;
             if may_change && !block.can_leave_file() {
                 packer.outdated.extend(may_lose_rows.then_some(Arc::as_ptr(block)));
-            } else if to_ms < gone_ms {
+                continue;
+            }
+            if to_ms < gone_ms {
                 packer.dropped.insert(Arc::as_ptr(block));
-            } else if let Some(run) = may_change.then(|| block.run()).flatten()
-                && (has_expired || removals.touches(&run.1))
-            {
+                continue;
+            }
+            let run = may_change.then(|| block.run()).flatten();
+            if may_lose_rows && run.is_none() {
+                packer.outdated.insert(Arc::as_ptr(block));
+            } else if let Some(run) = run.filter(|run| has_expired || removals.touches(&run.1)) {
                 let mut days = Days::default();
                 pour(&run.1, &mut Sieve { to: &mut days, removals, table, gone_ms, order: 0 });
                 packer.dropped.insert(Arc::as_ptr(block));
@@ -299,6 +304,10 @@ fn choose(sizes: &[u64], is_settled: bool) -> std::ops::Range<usize> {
 mod tests {
     use std::os::unix::fs::FileExt;
 
+    use tallymesh_protocol::parcel::Section;
+
+    use super::super::Head;
+    use super::super::kinds::Kinds;
     use super::*;
     use crate::disk::RealDisk;
     use crate::files::ShardFiles;
@@ -351,6 +360,19 @@ mod tests {
             compaction.run(&mut self.files).expect("writes")
         }
 
+        fn is_outdated_by_an_erasure(&mut self) -> bool {
+            let section = Section {
+                tenant: "default",
+                erased: vec![7],
+                keys: Vec::new(),
+                rows: &[],
+                links: &[],
+            };
+            let removal = Received::new(&mut Head::default(), &mut Kinds::default(), section, true);
+            let new = self.compact(0, &[Arc::new(removal)]);
+            matches!(&new[..], [new] if new.entry.is_outdated && new.blocks.is_none())
+        }
+
         fn stays(&mut self, gone_ms: i64) -> bool {
             matches!(&self.compact(gone_ms, &[])[..], [new] if Arc::ptr_eq(new, &self.old))
         }
@@ -363,7 +385,7 @@ mod tests {
         let (at, mut byte) = (saved.old.entry.file.bytes / 4, [0]);
         saved.on_disk.read_exact_at(&mut byte, at).expect("reads");
         saved.on_disk.write_all_at(&[byte[0] ^ 1], at).expect("writes");
-        assert!(saved.stays(0));
+        assert!(saved.stays(0) && saved.is_outdated_by_an_erasure());
         saved.on_disk.write_all_at(&byte, at).expect("writes");
         assert!(saved.block(0).run().is_none(), "the disk is not trusted again");
     }
@@ -371,11 +393,6 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_file_that_the_disk_cannot_read_stays_until_it_expires_or_misses_a_deletion() {
-        use tallymesh_protocol::parcel::Section;
-
-        use super::super::Head;
-        use super::super::kinds::Kinds;
-
         let (mut saved, now) = (Saved::new(), Some(std::time::Duration::ZERO));
         assert!(saved.block(1).run_at(now).is_some());
         let mut content = vec![0; saved.old.entry.file.bytes as usize];
@@ -386,11 +403,7 @@ mod tests {
         // The second block would have to be copied once the first has expired.
         assert!(saved.stays(0) && saved.stays(DAY * DAY_MS + 45_000));
         assert!(saved.compact((DAY + 1) * DAY_MS, &[]).is_empty());
-        let section =
-            Section { tenant: "default", erased: vec![7], keys: Vec::new(), rows: &[], links: &[] };
-        let removal = Received::new(&mut Head::default(), &mut Kinds::default(), section, true);
-        let new = saved.compact(0, &[Arc::new(removal)]);
-        assert!(matches!(&new[..], [new] if new.entry.is_outdated && new.blocks.is_none()));
+        assert!(saved.is_outdated_by_an_erasure());
 
         saved.on_disk.write_all_at(&content, 0).expect("writes");
         assert!(saved.block(1).run().is_some(), "the fault has passed");
