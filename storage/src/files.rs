@@ -19,7 +19,7 @@ pub use incoming::ArrivingFile;
 pub use on_demand::OnDemandFile;
 pub use on_disk::{Commit, ShardFiles, ShardWriter};
 pub use verify::{ChunkSums, Damage, TRUSTED_FOR_MAX, crc32_of};
-pub(crate) use verify::{Trust, verify};
+pub(crate) use verify::{LoadedParts, Trust, verify};
 
 use crate::StorageError;
 use crate::disk::{ReadAt, parts_within};

@@ -5,9 +5,14 @@
 //! decoding. Data that is scanned in place is verified once in a while ([`Trust`]).
 
 use std::ops::Range;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use hashbrown::HashSet;
+use parking_lot::Mutex;
+
+use crate::clock::{Clock, SystemClock};
 use crate::disk::load_pages;
 
 /// The longest time for which verified bytes are read without being verified again.
@@ -101,6 +106,35 @@ impl Trust {
     }
 }
 
+/// The parts of a mapped file whose pages were loaded within [`TRUSTED_FOR_MAX`]. It takes a third
+/// longer to scan raw events if their pages are loaded again for every query.
+#[derive(Default)]
+pub(crate) struct LoadedParts(Mutex<(Duration, HashSet<u64>)>);
+
+impl LoadedParts {
+    /// Loads the pages of the part at `offset`, unless that was done a moment ago. Returns whether
+    /// it can be read.
+    pub fn load(&self, offset: u64, bytes: &[u8]) -> bool {
+        // No result depends on this time, so simulations need not control it.
+        static CLOCK: LazyLock<SystemClock> = LazyLock::new(SystemClock::new);
+        self.load_at(CLOCK.monotonic(), offset, || load_pages(bytes).is_ok())
+    }
+
+    fn load_at(&self, now: Duration, offset: u64, load: impl FnOnce() -> bool) -> bool {
+        let mut known = self.0.lock();
+        if now >= known.0 {
+            *known = (now + TRUSTED_FOR_MAX, HashSet::new());
+        }
+        let was_loaded = known.1.contains(&offset);
+        drop(known);
+        let is_loaded = was_loaded || load();
+        if is_loaded && !was_loaded {
+            self.0.lock().1.insert(offset);
+        }
+        is_loaded
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,6 +152,15 @@ mod tests {
         assert_eq!(read(3..CHUNK_BYTES + 1), Some(Err(Damage::Changed)));
         assert_eq!(read(2 * CHUNK_BYTES - 1..content.len()), Some(Err(Damage::Changed)));
         assert_eq!(read(3..content.len() + 1), None);
+    }
+
+    #[test]
+    fn a_part_is_loaded_once_a_minute_and_again_after_a_failure() {
+        let (parts, now) = (LoadedParts::default(), Duration::from_secs(5));
+        assert!(!parts.load_at(now, 0, || false) && !parts.load_at(now, 0, || false));
+        assert!(parts.load_at(now, 0, || true) && parts.load_at(now, 0, || false));
+        assert!(!parts.load_at(now, 64, || false));
+        assert!(!parts.load_at(now + TRUSTED_FOR_MAX, 0, || false));
     }
 
     #[test]

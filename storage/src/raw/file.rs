@@ -15,7 +15,7 @@ use super::reassembly::NeededRaw;
 use super::{OVERDUE_MS, RawStore};
 use crate::StorageError;
 use crate::disk::load_pages;
-use crate::files::{FileRef, ImmutableFiles, OnDemandFile, ShardFiles};
+use crate::files::{FileRef, ImmutableFiles, LoadedParts, OnDemandFile, ShardFiles};
 use crate::windows::ScanStopped;
 
 pub struct RawFile {
@@ -23,6 +23,7 @@ pub struct RawFile {
     /// The mapped file, or `None` if it cannot be read. Queries for its events then fail, but
     /// counting continues.
     content: RwLock<Option<Bytes>>,
+    loaded: LoadedParts,
     /// A way to look at the disk again, if the file could not be mapped.
     on_disk: Option<Arc<OnDemandFile>>,
     /// Whether a read has failed. This is not part of the replicated state.
@@ -35,13 +36,21 @@ impl RawFile {
     pub fn new(entry: RawFileRef, content: Option<Bytes>) -> Arc<Self> {
         let has_failed = content.is_none().into();
         let is_replaced = false.into();
-        Arc::new(Self { entry, has_failed, is_replaced, content: content.into(), on_disk: None })
+        Arc::new(Self {
+            entry,
+            has_failed,
+            is_replaced,
+            content: content.into(),
+            loaded: LoadedParts::default(),
+            on_disk: None,
+        })
     }
 
     pub fn unmapped(entry: RawFileRef, on_disk: Arc<OnDemandFile>) -> Arc<Self> {
         Arc::new(Self {
             entry,
             content: None.into(),
+            loaded: LoadedParts::default(),
             on_disk: Some(on_disk),
             has_failed: true.into(),
             is_replaced: false.into(),
@@ -62,7 +71,10 @@ impl RawFile {
 
     /// The bytes of a stretch, verified by their checksum.
     pub fn bytes_of(&self, stretch: &Stretch) -> Result<Bytes, ScanStopped> {
-        self.or_fail(self.content.read().as_ref().and_then(|content| stretch.of(content)))
+        let load = |offset, bytes: &[u8]| self.loaded.load(offset, bytes);
+        self.or_fail(
+            self.content.read().as_ref().and_then(|content| stretch.of_mapped(content, load)),
+        )
     }
 
     /// The parts of a stretch, in order of arrival.

@@ -226,9 +226,15 @@ pub fn directory(file: &[u8]) -> Option<Vec<Stretch>> {
 impl Stretch {
     /// Returns the bytes of these parts within `file`, or `None` if they are damaged.
     pub fn of(&self, file: &Bytes) -> Option<Bytes> {
+        self.of_mapped(file, |_, _| true)
+    }
+
+    /// Like [`Self::of`]. `load` gets their offset and the bytes first, and returns whether they
+    /// can be read.
+    pub fn of_mapped(&self, file: &Bytes, load: impl FnOnce(u64, &[u8]) -> bool) -> Option<Bytes> {
         let end = self.offset.checked_add(self.bytes).filter(|end| *end <= file.len() as u64)?;
         let bytes = file.slice(self.offset as usize..end as usize);
-        verify(&bytes, self.crc32).is_ok().then_some(bytes)
+        (load(self.offset, &bytes) && crc32fast::hash(&bytes) == self.crc32).then_some(bytes)
     }
 
     /// Returns the parts of the stretch. Each part reports the event time range of the whole

@@ -50,8 +50,8 @@ const LOG_AHEAD_BYTES_MAX: usize = 64 << 20;
 const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next snapshot, which was \
                           requested, makes this part of the log unnecessary. Check the disk, and \
                           repeat the audit in a minute.";
-const FILES_ADVICE: &str = "This copy cannot be loaded again. Check the disk. If its windows are \
-                            damaged, the shard has stopped. In a cluster the copy is rebuilt from \
+const FILES_ADVICE: &str = "This copy cannot be loaded again. Check the disk. If windows in use \
+                            are damaged, the shard stops. In a cluster the copy is rebuilt from \
                             the others, at the latest when you restart the node. On a single node, \
                             restore the file from a backup and restart: a file of this name never \
                             changes.";

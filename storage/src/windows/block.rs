@@ -160,8 +160,8 @@ impl Block {
     /// Loads the pages of the block, for readers that cannot fail.
     ///
     /// # Panics
-    /// The disk cannot read them. That ends one replica or one job, whereas reading them would end
-    /// the process.
+    /// The disk cannot read them, or they are known to be damaged. That ends one replica or one
+    /// job, whereas reading them could end the process.
     pub fn load_or_panic(&self) {
         if self.is_saved()
             && let Err(damage) = self.sources.load()

@@ -101,8 +101,9 @@ async fn damaged_journey_rows_give_way_to_raw_events() {
 #[tokio::test(flavor = "multi_thread")]
 async fn truncated_windows_fail_the_query_and_stop_their_shard() {
     let (node, end_trust) = node_with_people(2).await;
-    let path = "/v1/query?metric=view&range=3d&group_by=source&agg=events,users&partial=fail";
-    assert_eq!(node.get(path).await.body["data"][0]["values"]["events"], PEOPLE);
+    // Minutes make the largest file, whether or not they have been rolled up.
+    let path = "/v1/query?metric=view&range=3d&step=15m&group_by=source&agg=users&partial=fail";
+    assert!(node.get(path).await.is_ok());
 
     largest(&node, "/blocks-").0.set_len(0).expect("truncates");
     end_trust();
