@@ -5,6 +5,7 @@
 pub mod dir_lock;
 pub mod guards;
 mod real;
+pub(crate) mod rescue;
 mod sim;
 pub mod space;
 #[cfg(test)]

@@ -39,10 +39,10 @@ impl StorageError {
     /// The error of reading an immutable file. If the disk cannot read it, as with a bad sector, it
     /// is damaged, and a fleet can do something about that.
     pub(crate) fn reading(path: impl Into<PathBuf>, source: std::io::Error) -> Self {
-        match Errno::from_io_error(&source) {
-            Some(Errno::IO) => Self::damaged(path, 0, format!("the disk cannot read it: {source}")),
-            _ => Self::io("read", path, source),
+        if is_io_error(&source) {
+            return Self::damaged(path, 0, format!("the disk cannot read it: {source}"));
         }
+        Self::io("read", path, source)
     }
 
     /// What stood in the way, if a later attempt may succeed.
@@ -79,6 +79,11 @@ pub enum Obstacle {
     Permission,
     #[error("a file has reached the node's size limit (ulimit -f, LimitFSIZE=)")]
     FileSize,
+}
+
+/// Whether the disk itself has failed (`EIO`), as it does for a bad sector.
+pub fn is_io_error(error: &std::io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 impl Obstacle {

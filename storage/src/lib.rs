@@ -40,4 +40,4 @@ pub mod wal;
 pub mod windows;
 
 pub use disk::{dir_lock, guards, space};
-pub use error::{Obstacle, StorageError};
+pub use error::{Obstacle, StorageError, is_io_error};

@@ -224,6 +224,14 @@ impl SimDisk {
             .ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
     }
 
+    /// Puts some bytes of a file on bad sectors: every read that includes one fails with `EIO`.
+    ///
+    /// # Errors
+    /// There is no such file.
+    pub fn make_unreadable(&self, path: &Path, bytes: std::ops::Range<usize>) -> io::Result<()> {
+        self.state.lock().file(path).map(|inode| inode.unreadable.push(bytes))
+    }
+
     /// Creates a durable file, to set up a test or to damage a file.
     pub fn put(&self, path: &Path, bytes: &[u8]) {
         let mut state = self.state.lock();
@@ -372,16 +380,15 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.faults.open()?;
         state.begin_read()?;
-        Ok(aligned_copy(state.file(path)?.cached()))
+        let file = state.file(path)?;
+        file.read(0, file.cached().len()).map(aligned_copy)
     }
 
     fn read_at(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut state = self.state.lock();
         state.faults.open()?;
         state.begin_read()?;
-        let bytes = state.file(path)?.cached();
-        let end = (offset as usize).checked_add(len).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(aligned_copy(bytes.get(offset as usize..end).ok_or(io::ErrorKind::UnexpectedEof)?))
+        state.file(path)?.read(offset, len).map(aligned_copy)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
@@ -503,10 +510,8 @@ impl ReadAt for SimFile {
         if state.faults.denies_reads {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let bytes = state.inodes.get(&self.inode).ok_or_else(not_found)?.cached();
-        let end = (offset as usize).checked_add(buffer.len()).ok_or(io::ErrorKind::InvalidInput)?;
-        buffer
-            .copy_from_slice(bytes.get(offset as usize..end).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let file = state.inodes.get(&self.inode).ok_or_else(not_found)?;
+        buffer.copy_from_slice(file.read(offset, buffer.len())?);
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Helpers: a small log on the simulated disk, and an oracle of plain maps with the expected
 //! content of each group.
 
+mod bad_sectors;
 mod carry;
 mod damage;
 mod golden;

@@ -26,8 +26,8 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::raft::{Blocking, StopReason};
 use tallymesh_replica::shard::ShardParts;
 use tallymesh_replica::{LocalShards, LogWriter};
-use tallymesh_storage::StorageError;
 use tallymesh_storage::dir_lock::DirLock;
+use tallymesh_storage::{StorageError, is_io_error};
 use tallymesh_supervision::Supervisor;
 use tokio::sync::watch;
 
@@ -36,7 +36,10 @@ use crate::router::agreed::AgreedCache;
 use crate::router::append::RequestNumbers;
 use crate::router::read::journeys;
 use crate::router::{Inner, Owned, ShardRouter, hot, parcels};
-use checks::{LOST_LOG_ADVICE, check_alone, check_clock, check_definitions, check_shape};
+use checks::{
+    LOST_LOG_ADVICE, UNREADABLE_LOG_ADVICE, check_alone, check_clock, check_definitions,
+    check_shape,
+};
 use cluster_file::ClusterFile;
 
 /// Where a salvage has the log that is about to replace the old one.
@@ -76,6 +79,9 @@ impl Opened {
                 "{}, the newest file of the log, is missing: {LOST_LOG_ADVICE}",
                 path.display()
             )),
+            StorageError::Io { action: "read", ref source, .. } if is_io_error(source) => {
+                StartError::Invalid(format!("{error}: {UNREADABLE_LOG_ADVICE}"))
+            }
             error => error.into(),
         })?;
         // A later salvage must not finish one that was interrupted before this start, and no

@@ -2,6 +2,8 @@
 //! Also the changes of file names that are not durable yet.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::Unsynced;
@@ -20,6 +22,8 @@ pub(super) struct Inode {
     clean: usize,
     /// Offset at which the last append began, if it failed.
     failed_from: Option<usize>,
+    /// The bytes that are on bad sectors.
+    pub unreadable: Vec<Range<usize>>,
 }
 
 impl Inode {
@@ -29,8 +33,18 @@ impl Inode {
             durable: bytes.to_vec(),
             end: bytes.len(),
             clean: bytes.len(),
-            failed_from: None,
+            ..Self::default()
         }
+    }
+
+    /// Returns some bytes as a read finds them.
+    pub fn read(&self, offset: u64, len: usize) -> io::Result<&[u8]> {
+        let start = offset as usize;
+        let end = start.checked_add(len).ok_or(io::ErrorKind::InvalidInput)?;
+        if self.unreadable.iter().any(|bad| bad.start < end && start < bad.end) {
+            return Err(rustix::io::Errno::IO.into());
+        }
+        Ok(self.cached.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
     pub fn cached(&self) -> &[u8] {

@@ -7,8 +7,9 @@ use std::path::Path;
 use super::{Item, MISSING, items_of, torn_at, without_ahead};
 use crate::StorageError;
 use crate::disk::Disk;
+use crate::disk::rescue::Rescued;
 use crate::wal::LogEntry;
-use crate::wal::format::{Kind, NO_INDEX, RecordHead};
+use crate::wal::format::{Kind, NO_INDEX, RECORD_HEADER_BYTES, RecordHead};
 use crate::wal::segment::checkpoint::{self, GroupCheckpoint};
 use crate::wal::segment::{self, newest};
 
@@ -36,7 +37,8 @@ impl LogRemains {
     /// Reads the log in `dir`, which may be missing.
     ///
     /// # Errors
-    /// I/O errors, or a format version that this build does not know.
+    /// A file cannot be opened, or has a format version that this build does not know. A bad sector
+    /// is damage like any other.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, StorageError> {
         let names = match disk.list(dir) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -68,6 +70,12 @@ impl LogRemains {
         (entries, is_whole)
     }
 
+    /// All intact entries of a group from index `first` on, whether or not some between are lost.
+    pub fn scattered_entries(&self, group: u16, first: u64) -> impl Iterator<Item = &LogEntry> {
+        let group = self.groups.get(&group).into_iter();
+        group.flat_map(move |group| group.entries.range(first..).map(|(_, entry)| entry))
+    }
+
     /// The last entry of a group that some snapshot is known to have included.
     pub fn purged(&self, group: u16) -> Option<u64> {
         self.groups.get(&group)?.purged
@@ -94,11 +102,11 @@ impl LogRemains {
         number: u64,
         is_last: bool,
     ) -> Result<(), StorageError> {
-        let bytes = disk.read(path).map_err(|e| StorageError::io("read", path, e))?;
-        let mut items = items_of(&bytes, number, path)?;
+        let file = Rescued::read(disk, path).map_err(|e| StorageError::io("read", path, e))?;
+        let bytes = &file.bytes;
+        let mut items = items_of(bytes, number, path)?;
         if is_last {
-            without_ahead(&bytes, &mut items);
-            items.truncate(torn_at(&items).map_or(usize::MAX, |(nth, _)| nth));
+            drop_unwritten(&file, &mut items);
         }
         let mut damage = None;
         for item in items {
@@ -123,9 +131,28 @@ impl LogRemains {
                 }
             }
         }
-        self.damage
-            .extend(damage.map(|(at, why)| StorageError::damaged(path, at, why).to_string()));
+        let mut damage = damage.map(|(at, why)| StorageError::damaged(path, at, why));
+        if let Some(first) = file.unreadable.first() {
+            let bytes: usize = file.unreadable.iter().map(ExactSizeIterator::len).sum();
+            let why = format!("the disk cannot read {bytes} of its bytes (Input/output error)");
+            damage = Some(StorageError::damaged(path, first.start as u64, why));
+        }
+        self.damage.extend(damage.map(|damage| damage.to_string()));
         Ok(())
+    }
+}
+
+/// Removes the zeroes and the torn write at the end of the last segment. Bytes that could not be
+/// read look just like those, but may have been acknowledged, so they stay as damage.
+fn drop_unwritten(file: &Rescued, items: &mut Vec<Item<'_>>) {
+    let end = match items.last() {
+        Some(&Item::Bad { offset, .. }) if file.has(offset..offset + RECORD_HEADER_BYTES) => {
+            without_ahead(&file.bytes, items)
+        }
+        _ => file.bytes.len(),
+    };
+    if let Some((nth, _)) = torn_at(items).filter(|(_, offset)| file.has(*offset..end)) {
+        items.truncate(nth);
     }
 }
 

@@ -20,6 +20,11 @@ pub const LOST_LOG_ADVICE: &str = "put it back, because it has acknowledged even
                                    single node can continue with `tallymesh salvage`; see \
                                    ops/damaged-files.md";
 
+/// What to do if the disk fails to read a file of the log.
+pub const UNREADABLE_LOG_ADVICE: &str = "check the disk. If it has a bad sector, a single node can \
+                                         continue with `tallymesh salvage`; see \
+                                         ops/damaged-files.md";
+
 /// Checks the number of shards, and that the log exists.
 ///
 /// # Errors
