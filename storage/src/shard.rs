@@ -218,6 +218,14 @@ impl ShardState {
         self.saved_index
     }
 
+    /// How far back the late events of the last minutes of log time are dated, as in an import: the
+    /// start of an hour, UTC milliseconds. If the next entries are lost, they may have had more.
+    pub fn late_from_ms(&self) -> Option<i64> {
+        /// Long enough for the pauses of an import.
+        const LOOK_BACK_MS: i64 = 5 * tallymesh_protocol::time::MINUTE_MS;
+        self.windows.oldest_late_hour_ms(self.log_time_ms.saturating_sub(LOOK_BACK_MS))
+    }
+
     /// Returns the counters of changes to closed windows since the process started. Query caches
     /// use them to detect stale answers.
     pub fn late_changes(&self) -> Arc<LateChanges> {

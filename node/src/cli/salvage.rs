@@ -77,7 +77,7 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
         )?;
         return Ok(());
     }
-    show(&plan)?;
+    show(&plan, machine.clock.wall_ms())?;
     if args.dry_run {
         return Ok(());
     }
@@ -114,7 +114,7 @@ fn emptied(plan: &Salvage) -> Vec<u16> {
     lacking.filter(|shard| plan.shards[usize::from(*shard)].damage.is_some()).collect()
 }
 
-fn show(plan: &Salvage) -> Result<(), CliError> {
+fn show(plan: &Salvage, now_ms: i64) -> Result<(), CliError> {
     plan.damage().try_for_each(print_line)?;
     let mut table = Table::new(["shard", "events kept", "may lack what arrived after"]);
     for (number, shard) in plan.shards.iter().enumerate().filter(|(_, of)| !of.log.is_whole) {
@@ -131,6 +131,9 @@ fn show(plan: &Salvage) -> Result<(), CliError> {
     } else {
         print_line("")?;
         table.print(Format::Table)?;
+        if let Some(from) = plan.loss(now_ms).late_from_ms.map(rfc3339) {
+            print_line(format!("\nLate events were arriving then, dated back to {from}."))?;
+        }
         print_line(
             "\nAnswers about that time will say that they are incomplete, until you have sent the \
              events again and dismissed the loss (`tallymesh cluster losses`). Then repeat the \

@@ -534,7 +534,7 @@ async fn the_last_backup_before_a_loss_stays_until_that_is_dismissed() {
     let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
     app.router.decide(recover).await.expect("a new epoch");
     // Times do not decide it: a backup may begin before a recovery, and copy shards after it.
-    let loss = Loss { at_ms: app.now_ms() + DAY_MS, shards: [(0, None)].into() };
+    let loss = Loss::new(app.now_ms() + DAY_MS, [(0, None)].into());
     app.router.decide(loss.record(1, &by)).await.expect("recorded");
     after_backup(0).await;
     let after = after_backup(1).await;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
+use tallymesh_storage::shard::ShardState;
 
 use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
 use crate::REQUEST_TIMEOUT;
@@ -65,6 +66,8 @@ pub struct ShardLoss {
     pub missing: Option<u64>,
     /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy.
     pub as_of_ms: Option<i64>,
+    /// How far back the late events are dated that were arriving then, in UTC milliseconds.
+    pub late_from_ms: Option<i64>,
     /// The surviving members whose copy has stopped, and why.
     pub stopped: BTreeMap<u64, String>,
 }
@@ -232,7 +235,8 @@ impl Cluster {
             .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
         let as_of_ms =
             here.map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
-        ShardLoss { shard: id.0, fate, events, missing, as_of_ms, stopped }
+        let late_from_ms = self.local().glance(id, ShardState::late_from_ms).flatten();
+        ShardLoss { shard: id.0, fate, events, missing, as_of_ms, late_from_ms, stopped }
     }
 
     /// Continues without the lost nodes, which must be the ones that [`Cluster::plan_recovery`]
@@ -401,7 +405,9 @@ impl Cluster {
             return Ok(());
         }
         let id = state.epoch.max(before + 1);
-        let loss = Loss { at_ms: self.inner.clock.wall_ms(), shards };
+        let kept = recovery.shards.iter().filter(|shard| shard.fate == Fate::Here);
+        let late_from_ms = kept.filter_map(|shard| shard.late_from_ms).min();
+        let loss = Loss { at_ms: self.inner.clock.wall_ms(), shards, late_from_ms };
         self.propose(loss.record(id, by), PROPOSE_TIMEOUT).await?;
         meta.has_heard(|state| Losses::of(state).contains_key(&id)).await;
         Ok(())

@@ -32,12 +32,25 @@ pub struct Loss {
     pub at_ms: i64,
     /// For each shard, the time from which it may lack events. `None` if it began again empty.
     pub shards: BTreeMap<u16, Option<i64>>,
+    /// How far back the late events are dated that were arriving then, as during an import.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late_from_ms: Option<i64>,
 }
 
 impl Loss {
-    /// The time from which some shard may lack events. `None` if one has lost all of them.
+    /// A loss of events that came in time.
+    pub fn new(at_ms: i64, shards: BTreeMap<u16, Option<i64>>) -> Self {
+        Self { at_ms, shards, late_from_ms: None }
+    }
+
+    /// The event time from which some shard may lack events. `None` if one has lost all of them.
     pub fn since_ms(&self) -> Option<i64> {
-        self.shards.values().copied().min().flatten()
+        self.shards.values().copied().chain(self.late_from_ms.map(Some)).min().flatten()
+    }
+
+    /// The times at which the lost events may have arrived.
+    pub fn arrivals(&self) -> Range<i64> {
+        self.shards.values().copied().min().flatten().unwrap_or(i64::MIN)..self.at_ms
     }
 
     /// The event times that are affected.

@@ -116,6 +116,13 @@ impl Salvage {
         cut.map(|(number, shard)| (number, since(shard))).collect()
     }
 
+    /// What is recorded as lost, if the plan is carried out at this time.
+    pub fn loss(&self, at_ms: i64) -> Loss {
+        let loss = Loss::new(at_ms, self.lacking());
+        let dated_from_ms = self.shards.iter().filter_map(|shard| shard.dated_from_ms).min();
+        Loss { late_from_ms: dated_from_ms.filter(|ms| Some(*ms) < loss.since_ms()), ..loss }
+    }
+
     /// Carries out the plan. If something is lost, the metadata also gets `commands`. Returns the
     /// directory that has the old log and the files that the shards no longer use.
     ///
@@ -194,7 +201,7 @@ impl Salvage {
         let (survivor, by) = (self.member.0, Author::default());
         let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
         let mut commands = vec![with_audit_entry(&self.state, recover, &by, at_ms)?];
-        let loss = Loss { at_ms, shards: self.lacking() };
+        let loss = self.loss(at_ms);
         if !loss.shards.is_empty() {
             commands.push(loss.record(self.state.epoch + 1, &by));
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_protocol::time::rfc3339;
+use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 
 use super::audit::damage_log;
 use crate::http::harness::{TestNode, in_time, lines};
@@ -65,6 +65,37 @@ async fn a_shard_that_is_set_back_repeats_a_deletion_and_its_answers_tell_of_the
     let answer = node.get("/v1/query?metric=*&range=1h&agg=events").await.body;
     assert_eq!(answer["data"][0]["values"]["events"], 60, "{answer}");
     assert_eq!(answer["receipt"]["complete"], false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_tell_of_an_import_that_was_lost_in_part() {
+    // The import is known from the snapshot alone, or from an entry after the damaged one.
+    for has_begun in [true, false] {
+        let mut node = saved_node().await;
+        let day_ms = Grain::Day.floor(node.node().app().now_ms()) - 20 * DAY_MS;
+        let import = async |name: &str| {
+            let event = json!({"event": name, "timestamp": day_ms + 5});
+            assert!(node.post_json("/v1/events", &event).await.is_ok());
+        };
+        if has_begun {
+            import("kept_one").await;
+            node.save().await;
+        }
+        import("lost_one").await;
+        if !has_begun {
+            import("dropped_one").await;
+        }
+        node.stop().await;
+        damage_log(&node.dir().join("data/log"), "lost_one");
+        let (is_done, said) = salvage(&node, &["--yes"]);
+        assert!(is_done && said.contains(&format!("to {}", &rfc3339(day_ms)[..16])), "{said}");
+        node.restart_with(|_| {}).await;
+        for (from_ms, is_complete) in [(day_ms, false), (day_ms - DAY_MS, true)] {
+            let path = format!("/v1/query?metric=*&from={from_ms}&to={}", from_ms + DAY_MS);
+            let answer = node.get(&path).await.body;
+            assert_eq!(answer["receipt"]["complete"], is_complete, "{answer}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -192,7 +192,7 @@ async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
     assert!(slip["warnings"].to_string().contains("did you mean `done`"), "{slip}");
 
     // Nobody who is judged entered in this time, but their last steps may lie in it.
-    let loss = Loss { at_ms: now_ms, shards: [(0, Some(now_ms - 50 * MINUTE_MS))].into() };
+    let loss = Loss::new(now_ms, [(0, Some(now_ms - 50 * MINUTE_MS))].into());
     node.node().app().router.decide(loss.record(1, &Default::default())).await.expect("recorded");
     let blind = save(&node, "blind", rule).await;
     assert!(blind["warnings"].to_string().contains("data was lost"), "{blind}");
@@ -245,7 +245,7 @@ async fn events_that_were_lost_with_nodes_are_no_drop() {
     assert_eq!(incidents().await, Some(1));
     let app = node.node().app();
     let [since_ms, at_ms] = [122, 58].map(|minutes| app.now_ms() - minutes * 60_000);
-    let loss = Loss { at_ms, shards: [(0, Some(since_ms))].into() };
+    let loss = Loss::new(at_ms, [(0, Some(since_ms))].into());
     app.router.decide(loss.record(1, &Default::default())).await.expect("recorded");
     assert_eq!(incidents().await, Some(0));
 }

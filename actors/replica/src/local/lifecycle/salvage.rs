@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 
 use openraft::{Entry, EntryPayload};
+use tallymesh_protocol::command::{CommandBody, CommandView};
+use tallymesh_protocol::event::batch;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::files::ShardFiles;
@@ -69,6 +71,8 @@ pub struct SalvagedShard {
     pub events: u64,
     /// The log time up to which it is complete, in UTC milliseconds. `None` if it has nothing.
     pub as_of_ms: Option<i64>,
+    /// The earliest time that the events it lacks are known or likely to have, in UTC milliseconds.
+    pub dated_from_ms: Option<i64>,
     /// Why its snapshot is of no use, if so.
     pub damage: Option<String>,
     /// The files that it does not use then. They may be the last copy of what is lost, and the next
@@ -98,7 +102,8 @@ impl SalvagedShard {
             unused.retain(|name| !files.manifest_path().ends_with(name));
             Ok((state, last_entry_of(&files, manifest)?))
         };
-        let (saved, mut damage) = match files.read_manifest()?.as_deref().map(load).transpose() {
+        let saved = files.read_manifest().and_then(|found| found.as_deref().map(load).transpose());
+        let (saved, mut damage) = match saved {
             Err(error) if error.is_damage() => (None, Some(error.to_string())),
             saved => (saved?, None),
         };
@@ -118,6 +123,21 @@ impl SalvagedShard {
             }
         }
         let as_of_ms = Some(state.log_time_ms()).filter(|time_ms| *time_ms > 0);
-        Ok(Self { log, events: state.counters().events, as_of_ms, damage, unused })
+        let next = last.map_or(0, |id| id.index + 1) + log.entries.len() as u64;
+        let dropped = remains.scattered_entries(shard.0, next).filter_map(earliest_event_ms);
+        let dated_from_ms = dropped.chain(state.late_from_ms()).min().filter(|_| !log.is_whole);
+        Ok(Self { log, events: state.counters().events, as_of_ms, dated_from_ms, damage, unused })
     }
+}
+
+/// The time of the earliest event in an entry, if it has events.
+fn earliest_event_ms(entry: &LogEntry) -> Option<i64> {
+    let EntryPayload::Normal(command) = codec::decode_entry(entry.clone()).ok()?.payload else {
+        return None;
+    };
+    let CommandBody::Batches(parts) = CommandView::parse(&command.0).ok()?.body else {
+        return None;
+    };
+    let batches = parts.iter().filter_map(|part| batch::check_but_keys(part.batch).ok());
+    batches.flat_map(|batch| batch.times.iter().map(|time_ms| time_ms.to_native())).min()
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use tallymesh_replica::local::save_now;
+use tallymesh_storage::disk::SimDisk;
 
 use super::*;
 use crate::Salvage;
@@ -160,4 +161,34 @@ async fn a_start_removes_the_log_that_a_salvage_left_unfinished() {
     std::fs::write(unfinished.join("000000000001.wal"), "events").expect("writes");
     ShardRouter::start(real(dir.path())).await.expect("start").shutdown().await;
     assert!(!unfinished.exists(), "no deletion would reach its events");
+}
+
+/// The options of a node whose files are those in `dir`, on a disk that cannot read one of them.
+fn with_bad_sector(dir: &Path, bad: &Path) -> NodeOptions {
+    let (disk, mut folders) = (SimDisk::new(), vec![dir.to_owned()]);
+    while let Some(folder) = folders.pop() {
+        for path in folder.read_dir().expect("a directory").flatten().map(|entry| entry.path()) {
+            match std::fs::read(&path) {
+                Ok(bytes) => disk.put(&path, &bytes),
+                Err(_) => folders.push(path),
+            }
+        }
+    }
+    let len = disk.len(bad).expect("a file") as usize;
+    disk.make_unreadable(bad, len - 1..len).expect("a file");
+    NodeOptions { disk: Arc::new(disk), ..real(dir) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bad_sector_in_the_log_or_a_manifest_can_be_salvaged() {
+    let dir = with_events().await;
+    let options = with_bad_sector(dir.path(), &segment(dir.path(), 2));
+    let planned = Salvage::plan(&options, |_, _| ()).expect("a plan");
+    assert!(planned.lacking().len() == 4 && planned.shards.iter().all(|of| of.events >= 30));
+    drop(planned);
+    let why = refused(options).await;
+    assert!(why.contains("02.wal: Input/output") && why.contains("tallymesh salvage"), "{why}");
+
+    let options = with_bad_sector(dir.path(), &dir.path().join("shards/1/snapshot"));
+    assert_eq!(Salvage::plan(&options, |_, _| ()).expect("a plan").lacking(), [(1, None)].into());
 }

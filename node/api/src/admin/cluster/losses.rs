@@ -111,7 +111,7 @@ pub async fn dismiss(
         Problem::new(ErrorCode::NotFound, detail).field("id")
     })?;
     // Events that were sent again have a later arrival, so `as_of` lacks them for good.
-    doubts::update(router, &Tenant::default(), |doubts| doubts.add_arrivals(loss.times()))
+    doubts::update(router, &Tenant::default(), |doubts| doubts.add_arrivals(loss.arrivals()))
         .await
         .map_err(|why| refused(&app, AdminError(why)))?;
     let dismissed = router.change(&by, Loss::dismiss(id, &by, router.clock().wall_ms())).await;

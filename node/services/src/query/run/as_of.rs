@@ -31,7 +31,7 @@ impl Run {
         receipt.complete &= router.local().log_time_warning(&*router.clock()).is_none();
         // Lost events that were sent again have a later arrival, whatever their own time.
         receipt.complete &= !Doubts::about_arrivals(agreed.state(), as_of_ms)
-            && !agreed.losses().values().any(|loss| loss.times().contains(&as_of_ms));
+            && !agreed.losses().values().any(|loss| loss.arrivals().contains(&as_of_ms));
         let orders = order::all(agreed.state(), &self.caller.tenant);
         let doubts = Doubts::of(agreed.state(), &self.caller.tenant);
         for (part, range) in ranges_of(prepared) {

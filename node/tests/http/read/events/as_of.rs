@@ -182,7 +182,7 @@ async fn a_past_answer_stays_incomplete_once_shards_have_followed_the_clock() {
 async fn a_past_answer_is_incomplete_during_a_loss_even_if_that_is_dismissed() {
     let (node, clock) = start().await;
     let [before, during, after] = [(); 3].map(|()| moment(&node, &clock));
-    let loss = Loss { at_ms: after, shards: [(0, Some(during))].into() };
+    let loss = Loss::new(after, [(0, Some(during))].into());
     node.node().app().router.decide(loss.record(7, &Default::default())).await.expect("recorded");
     assert!(answer(node.request(Method::DELETE, "/v1/cluster/losses/7")).await.is_ok());
     for (as_of_ms, is_complete) in [(before, true), (during, false), (after, true)] {

@@ -43,7 +43,7 @@ async fn answers_about_a_lost_time_say_so_until_the_loss_is_dismissed() {
         assert!(node.post_json("/v1/events", &json!([event("a"), event("b")])).await.is_ok());
     }
     let (since_ms, at_ms) = (day_ms + 10 * HOUR_MS, day_ms + 12 * HOUR_MS);
-    let record = Loss { at_ms, shards: [(0, Some(since_ms))].into() }.record(7, &Author::default());
+    let record = Loss::new(at_ms, [(0, Some(since_ms))].into()).record(7, &Author::default());
     node.node().app().router.decide(record).await.expect("recorded");
     node.restart_with(|_| ()).await;
 
@@ -55,7 +55,7 @@ async fn answers_about_a_lost_time_say_so_until_the_loss_is_dismissed() {
     check_day(&node, day_ms, &lost).await;
     check_day(&node, day_ms + DAY_MS, &Value::Null).await;
     let at_ms = day_ms - 40 * DAY_MS;
-    let old = Loss { at_ms, shards: [(1, None)].into() }.record(6, &Author::default());
+    let old = Loss::new(at_ms, [(1, None)].into()).record(6, &Author::default());
     node.node().app().router.decide(old).await.expect("recorded");
     for path in ["/health", "/v1/cluster"] {
         let warnings = node.get(path).await.body["warnings"].to_string();
