@@ -5,6 +5,7 @@
 //! [`SqlStatement`] with a [`Fragment`], by which another node asks this one to run part of a plan.
 //! That node may run another build, so the statement is refused unless both make the same plan.
 
+pub mod copy;
 pub mod deleted;
 pub mod text;
 
@@ -327,7 +328,7 @@ pub struct File {
     pub to_ms: i64,
     /// No event in the file arrived before this time, UTC milliseconds.
     pub arrived_from_ms: i64,
-    /// Path on this machine. If `None`, the content must be requested from the node.
+    /// Path of a [`copy`] on this machine. If `None`, the content must be requested from the node.
     pub path: Option<String>,
     /// The cluster member that has the file. `None` if this node has it.
     pub member: Option<u64>,

@@ -2,16 +2,17 @@
 //! the data that is not in files yet. Each shard determines both at a single log index, after all
 //! writes that were acknowledged before the query. So no row is missing or duplicated.
 //!
-//! Copies of immutable data are reused by later queries and deleted when no longer needed.
+//! Copies of immutable data are reused by later queries and deleted when no longer needed. If one
+//! turns out to be damaged or deleted, all are made anew.
 
+mod copy_file;
 mod deleted;
 mod history_reads;
 mod remote;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io::Write;
+use std::io::ErrorKind;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,6 +28,7 @@ use tallymesh_lake::windows::write::Written;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_storage::Obstacle;
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::held::HeldShard;
 use tallymesh_storage::windows::KeptFile;
@@ -39,6 +41,7 @@ use super::{History, name_dimensions};
 use crate::config::data_dir::SPILL;
 use crate::config::tables::TableName;
 use crate::documents::replays::changed_ms;
+pub use copy_file::CopyFile;
 pub use deleted::DeletedByFile;
 use history_reads::HistoryReads;
 use remote::{Loan, REMOTE_READS_MAX};
@@ -50,8 +53,6 @@ const FOLDER: &str = "sql";
 const SHARDS_AT_ONCE: usize = 2;
 /// Copies that no query used for this long are deleted.
 const KEPT_TIME: Duration = Duration::from_secs(1_800);
-/// Size of the steps in which a copy is written, in bytes.
-const WRITE_STEP_BYTES: usize = 512 << 10;
 
 /// The copies that exist for a table of one shard.
 struct Copied {
@@ -62,22 +63,6 @@ struct Copied {
     asked_ms: i64,
     /// The snapshot that was taken at the time `asked`. It only lives as long as a query uses it.
     last: Weak<TableSnapshot>,
-}
-
-/// A copy on this node's disk. Deleted when nobody uses it any more.
-pub struct CopyFile(PathBuf);
-
-impl CopyFile {
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for CopyFile {
-    fn drop(&mut self) {
-        // If this fails, the next start deletes the whole folder.
-        let _ = std::fs::remove_file(&self.0);
-    }
 }
 
 /// Where to read a file of a table.
@@ -145,6 +130,8 @@ pub struct Current {
     /// Number for the next copy's file name. Names are never reused, as an old copy may still be
     /// read.
     number: AtomicU64,
+    /// Copies with a lower number were given up, because one of them could not be read.
+    valid_from: AtomicU64,
     shards: Mutex<BTreeMap<(TableName, ShardId), OfShard>>,
     history_reads: HistoryReads,
     /// Files on this node that are leased to other nodes for reading.
@@ -165,20 +152,6 @@ fn being_rewritten(name: &TableName) -> String {
         "data in {name} was deleted or recounted, and its files are being rewritten: ask again in \
          a moment"
     )
-}
-
-/// Writes a copy to disk in small, synced steps. The copy need not be durable, but otherwise the
-/// operating system would flush half a minute's worth of copies at once, and acknowledgements would
-/// wait behind them.
-fn write_steadily(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = std::fs::File::create(path)?;
-    for step in bytes.chunks(WRITE_STEP_BYTES) {
-        file.write_all(step)?;
-        if step.len() == WRITE_STEP_BYTES {
-            file.sync_data()?;
-        }
-    }
-    Ok(())
 }
 
 /// Folder for copies and for what the SQL process spills to disk.
@@ -208,6 +181,7 @@ impl Current {
             router,
             dir,
             number: AtomicU64::new(0),
+            valid_from: AtomicU64::new(0),
             shards: Mutex::default(),
             history_reads: HistoryReads::default(),
             loans: Mutex::default(),
@@ -397,14 +371,8 @@ impl Current {
                             room for the latest data"
                     .to_owned());
             }
-            // Create the guard before writing, so that an incomplete file is deleted too.
-            let copy = CopyFile(self.dir.join(self.next().to_string()));
-            let write = move || {
-                copy.0.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-                write_steadily(&copy.0, &bytes)?;
-                std::io::Result::Ok(copy)
-            };
-            let written = at_low_priority(write)
+            let (dir, number) = (self.dir.clone(), self.next());
+            let written = at_low_priority(move || CopyFile::write(&dir, number, &bytes))
                 .await?
                 .map_err(|error| format!("the latest data cannot be written for SQL: {error}"))?;
             copied.files.insert(file.name.clone(), Arc::new(written));
@@ -424,35 +392,49 @@ impl Current {
     /// # Errors
     /// Why it cannot be read.
     pub async fn read(&self, source: &FileSource, range: Range<u64>) -> Result<Bytes, String> {
-        let (from, length) = (
-            range.start,
-            usize::try_from(range.end.saturating_sub(range.start))
-                .map_err(|error| error.to_string())?,
-        );
         match source {
-            FileSource::Copy(copy) => {
-                let copy = copy.clone();
-                // Opened for each read, because there may be more copies than file descriptors.
-                let read = move || {
-                    let mut bytes = vec![0; length];
-                    std::fs::File::open(&copy.0)?.read_exact_at(&mut bytes, from)?;
-                    std::io::Result::Ok(Bytes::from(bytes))
-                };
-                tokio::task::spawn_blocking(read)
-                    .await
-                    .map_err(|error| error.to_string())?
-                    .map_err(|error| error.to_string())
-            }
+            FileSource::Copy(copy) => self.read_copy(copy, range).await,
             FileSource::Remote { member, loan, name } => {
                 self.read_remote(*member, *loan, name, range).await
             }
             FileSource::History(kept) => {
-                let start = usize::try_from(from).map_err(|error| error.to_string())?;
-                self.history_reads
-                    .read(&self.history, &self.router, kept, start..start.saturating_add(length))
-                    .await
+                let offset = |at: u64| usize::try_from(at).map_err(|error| error.to_string());
+                let range = offset(range.start)?..offset(range.end.max(range.start))?;
+                self.history_reads.read(&self.history, &self.router, kept, range).await
             }
         }
+    }
+
+    async fn read_copy(&self, copy: &Arc<CopyFile>, range: Range<u64>) -> Result<Bytes, String> {
+        let own = copy.clone();
+        let read = tokio::task::spawn_blocking(move || own.read(range)).await;
+        read.map_err(|error| error.to_string())?.map_err(|error| {
+            if error.kind() != ErrorKind::InvalidInput && Obstacle::of(&error).is_none() {
+                self.give_up_copies(copy, &error);
+            }
+            format!("a copy of the latest data: {error}")
+        })
+    }
+
+    /// Has the next query make all copies anew. What happened to one has often happened to others,
+    /// and each would fail another query.
+    fn give_up_copies(&self, failed: &CopyFile, error: &std::io::Error) {
+        let mut shards = self.shards.lock();
+        if failed.number() >= self.generation() {
+            self.valid_from.store(self.next(), Ordering::Relaxed);
+            let given_up = std::mem::take(&mut *shards);
+            // Their files are deleted without the lock.
+            drop(shards);
+            drop(given_up);
+            let path = failed.path().display();
+            tracing::warn!(%path, %error, "a copy for SQL is damaged or gone: all are made anew");
+        }
+    }
+
+    /// A number that changes whenever the copies are given up. A query that failed meanwhile may
+    /// succeed with new ones.
+    pub fn generation(&self) -> u64 {
+        self.valid_from.load(Ordering::Relaxed)
     }
 }
 

@@ -216,8 +216,8 @@ impl Sql {
         query.run(Box::pin(working)).await.map_err(|ended: Ended| self.queries.problem(ended))?
     }
 
-    /// Runs a query. If the process exits meanwhile, runs the query again with no others beside it,
-    /// to find out whether it caused the exit.
+    /// Runs a query, and again if a copy of a table was damaged. If the process exits meanwhile,
+    /// runs the query again with no others beside it, to find out whether it caused the exit.
     async fn ask_with_retry(
         self: &Arc<Self>,
         tenant: Tenant,
@@ -226,7 +226,15 @@ impl Sql {
     ) -> Result<Answer, Problem> {
         let exited = {
             let _shared = self.isolation.read().await;
-            match self.ask_once(&tenant, &question, &progress).await {
+            let generation = self.current.generation();
+            let mut asked = self.ask_once(&tenant, &question, &progress).await;
+            let is_unavailable = |problem: &Problem| problem.code == ErrorCode::ShardUnavailable;
+            if matches!(&asked, Ok(Err(problem)) if is_unavailable(problem))
+                && self.current.generation() != generation
+            {
+                asked = self.ask_once(&tenant, &question, &progress).await;
+            }
+            match asked {
                 Ok(answered) => return answered,
                 Err(exited) => exited,
             }

@@ -20,7 +20,7 @@ use datafusion::object_store::{
 };
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use tallymesh_protocol::sql::File;
+use tallymesh_protocol::sql::{File, copy};
 use tokio::task::JoinSet;
 
 use crate::node::Node;
@@ -118,22 +118,22 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::Generic { store: "tables", source: Box::new(error) }
 }
 
-/// Reads parts of a local file. It was written a moment ago, so it is in the page cache, and
-/// reading does not block for long.
-fn read_here(path: &std::path::Path, ranges: &[Range<u64>]) -> std::io::Result<Vec<Bytes>> {
-    let file = std::fs::File::open(path)?;
-    let read = |range: &Range<u64>| {
-        let mut bytes = vec![0; range.end.saturating_sub(range.start) as usize];
-        file.read_exact_at(&mut bytes, range.start)?;
-        Ok(Bytes::from(bytes))
-    };
-    ranges.iter().map(read).collect()
+impl Known {
+    /// Reads parts of a copy. It was written a moment ago, so it is in the page cache, and reading
+    /// does not block for long. `None` if the node has to be asked: for other files, and after any
+    /// failure, so that it learns of the damage.
+    fn read_here(&self, ranges: &[Range<u64>]) -> Option<Vec<Bytes>> {
+        let file = std::fs::File::open(self.path.as_ref()?).ok()?;
+        let read_at = |buffer: &mut [u8], offset| file.read_exact_at(buffer, offset);
+        ranges.iter().map(|range| copy::read(self.meta.size, range.clone(), read_at).ok()).collect()
+    }
 }
 
 #[async_trait]
 impl ObjectStore for Store {
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let Known { meta, path, .. } = self.begin_read(location)?;
+        let known = self.begin_read(location)?;
+        let meta = known.meta.clone();
         let whole = 0..meta.size;
         let range = match &options.range {
             Some(range) => range
@@ -144,10 +144,8 @@ impl ObjectStore for Store {
         let payload = if options.head {
             stream::empty().boxed()
         } else {
-            let read = match path {
-                Some(path) => {
-                    read_here(&path, std::slice::from_ref(&range)).map_err(failed)?.remove(0)
-                }
+            let read = match known.read_here(std::slice::from_ref(&range)) {
+                Some(mut parts) => parts.remove(0),
                 None => self.ask(location, range.clone()).await?,
             };
             stream::once(async move { Ok(read) }).boxed()
@@ -164,13 +162,14 @@ impl ObjectStore for Store {
 
     /// Reads the requested parts only, and not the columns between them.
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        match self.begin_read(location)?.path {
-            Some(path) => {
-                // Reading does not wait, so yield explicitly. Otherwise other queries and fragments
-                // would not get the thread.
-                tokio::task::yield_now().await;
-                read_here(&path, ranges).map_err(failed)
-            }
+        let known = self.begin_read(location)?;
+        if known.path.is_some() {
+            // Reading does not wait, so yield explicitly. Otherwise other queries and fragments
+            // would not get the thread.
+            tokio::task::yield_now().await;
+        }
+        match known.read_here(ranges) {
+            Some(parts) => Ok(parts),
             None => coalesce_ranges(ranges, |range| self.ask(location, range), GAP_BYTES_MAX).await,
         }
     }
