@@ -13,7 +13,7 @@ use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::disk::PARTS_MAPPED_BYTES_ABOVE;
 use tallymesh_storage::files::ChunkSums;
 
-use crate::is_whole;
+use crate::{digest, is_whole};
 
 /// Clones share their content.
 #[derive(Clone)]
@@ -34,7 +34,8 @@ impl Content {
         if file.bytes <= PARTS_MAPPED_BYTES_ABOVE {
             return is_whole(file, &bytes).then(|| Self::in_memory(bytes));
         }
-        let sums = ChunkSums::of(&bytes).ok().filter(|_| is_whole(file, &bytes))?;
+        // The CRCs come first, so that no damage gets into them unnoticed. They load the pages.
+        let sums = ChunkSums::of(&bytes).ok().filter(|_| digest(&bytes) == file.sha256)?;
         let checks = Checks { sums, has_failed: false.into() };
         Some(Self { bytes, checks: Some(Arc::new(checks)) })
     }

@@ -51,11 +51,13 @@ const LOG_ADVICE: &str = "Nothing is lost: memory has these events. The next sna
                           requested, makes this part of the log unnecessary. Check the disk, and \
                           repeat the audit in a minute.";
 const FILES_ADVICE: &str = "This copy cannot be loaded again. Check the disk. If windows in use \
-                            are damaged, the shard stops. In a cluster the copy is rebuilt from \
+                            are damaged, the shard stops, and answers of the minute after the \
+                            damage may have been wrong. In a cluster the copy is rebuilt from \
                             the others, at the latest when you restart the node. On a single node, \
                             restore the file from a backup and restart: a file of this name never \
                             changes.";
-const ROWS_ADVICE: &str = "Funnels and other journeys do without these rows. Check the disk. In a \
+const ROWS_ADVICE: &str = "Funnels and other journeys do without these rows; those of the minute \
+                           after the damage may have been wrong. Check the disk. In a \
                            cluster this copy is rebuilt from the others automatically. On a single \
                            node, restore the file from a backup and restart: a file of this name \
                            never changes.";

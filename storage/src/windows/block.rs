@@ -21,7 +21,9 @@ use tallymesh_protocol::aggregate::{Extra, Last, bin_of};
 use tallymesh_protocol::time::Grain;
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
+use crate::StorageError;
 use columns::{ArchivedColumns, Columns, Identities, WindowWeights};
+use sections::Sections;
 use sources::{Checksum, Sources};
 use totals::Derived;
 
@@ -168,6 +170,25 @@ impl Block {
         {
             panic!("{damage}");
         }
+    }
+
+    /// The columns, for readers of nothing but start times, keys and counts, whose pages it loads.
+    ///
+    /// # Errors
+    /// The disk cannot read them, or the block is known to be damaged. Its shard then stops.
+    pub fn counts(&self) -> Result<&ArchivedColumns, StorageError> {
+        if self.is_saved() {
+            self.sources.load_sections(Sections::COUNTS)?;
+        }
+        Ok(self.columns())
+    }
+
+    /// Like [`Self::counts`], for readers that cannot fail.
+    ///
+    /// # Panics
+    /// See [`Self::load_or_panic`].
+    pub fn counts_or_panic(&self) -> &ArchivedColumns {
+        self.counts().unwrap_or_else(|damage| panic!("{damage}"))
     }
 
     /// Whether the bytes are those of a file, and not made of such bytes.

@@ -72,7 +72,7 @@ impl WindowsSave {
     pub fn events_of(&self, grain: Grain, is_wanted: &mut dyn FnMut(u32) -> bool) -> u64 {
         let mut events = 0;
         for stored in self.of_grain(grain).chain(self.not_rolled_up(grain)) {
-            let columns = stored.block.columns();
+            let columns = stored.block.counts_or_panic();
             let wanted =
                 columns.keys.iter().enumerate().filter(|(_, key)| is_wanted(key.to_native()));
             events += wanted.map(|(window, _)| columns.counts.get(window)).sum::<u64>();

@@ -434,7 +434,8 @@ impl WindowStore {
             if block.last_ms < days.start || block.first_ms >= days.end {
                 return 0;
             }
-            let columns = block.columns();
+            // A number that is too low only makes the caller read the windows, which then fails.
+            let Ok(columns) = block.counts() else { return 0 };
             let within =
                 (0..columns.starts.len()).filter(|at| days.contains(&columns.start_ms(*at)));
             within

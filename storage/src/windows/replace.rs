@@ -83,7 +83,7 @@ impl WindowStore {
         other.seal_all();
         for (grain, level) in Grain::ALL.into_iter().zip(other.levels) {
             for (start_ms, from) in level {
-                for columns in from.blocks.iter().map(|stored| stored.block.columns()) {
+                for columns in from.blocks.iter().map(|stored| stored.block.counts_or_panic()) {
                     hours.extend(
                         (0..columns.starts.len()).map(|at| Grain::Hour.floor(columns.start_ms(at))),
                     );

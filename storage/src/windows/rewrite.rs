@@ -11,7 +11,7 @@ pub(super) type IsGone<'a> = &'a dyn Fn(u32, i64) -> bool;
 
 /// Whether a block has any window that `is_gone` selects. Checks only the keys.
 pub(super) fn has_any(block: &Block, is_gone: IsGone<'_>) -> bool {
-    let columns = block.columns();
+    let columns = block.counts_or_panic();
     (0..columns.starts.len()).any(|at| {
         let start_ms = columns.start_ms(at);
         columns.keys[columns.windows_of(at)].iter().any(|key| is_gone(key.to_native(), start_ms))

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 
+use tallymesh_clickhouse::test_server::TestServer;
 use tallymesh_protocol::time::DAY_MS;
 use tallymesh_storage::files::TRUSTED_FOR_MAX;
 
@@ -29,13 +30,14 @@ fn flip_in_place(node: &TestNode, name: &str) {
 
 /// Starts a node that has yesterday's events in its files. Also returns a way to let so much time
 /// pass that nothing is trusted any more.
-async fn node_with_people(shards: u16) -> (TestNode, impl Fn()) {
+async fn node_with_people(change: impl FnOnce(&mut Config)) -> (TestNode, impl Fn()) {
     let clock = ForwardClock::new();
     let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
     let mut node = TestNode::start_on(machine, |config| {
         roomy(config);
-        config.cluster.shards = shards;
+        config.cluster.shards = 1;
         config.windows.lateness = Period::seconds(1);
+        change(config);
     })
     .await;
     let from_ms = node.machine.clock.wall_ms() / DAY_MS * DAY_MS - DAY_MS;
@@ -82,7 +84,7 @@ async fn a_damaged_part_of_a_history_file_is_not_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_journey_rows_give_way_to_raw_events() {
-    let (node, end_trust) = node_with_people(1).await;
+    let (node, end_trust) = node_with_people(|_| ()).await;
     let funnel = async |window: &str| {
         let path = format!("/v1/funnel?steps=view,view&range=7d&window={window}");
         let mut answer = node.get(&path).await.body;
@@ -100,7 +102,7 @@ async fn damaged_journey_rows_give_way_to_raw_events() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn truncated_windows_fail_the_query_and_stop_their_shard() {
-    let (node, end_trust) = node_with_people(2).await;
+    let (node, end_trust) = node_with_people(|config| config.cluster.shards = 2).await;
     // Minutes make the largest file, whether or not they have been rolled up.
     let path = "/v1/query?metric=view&range=3d&step=15m&group_by=source&agg=users&partial=fail";
     assert!(node.get(path).await.is_ok());
@@ -122,7 +124,7 @@ async fn truncated_windows_fail_the_query_and_stop_their_shard() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_events_that_the_disk_cannot_read_are_not_taken_for_lost() {
-    let (node, _) = node_with_people(1).await;
+    let (node, _) = node_with_people(|_| ()).await;
     largest(&node, "/events-").0.set_len(1 << 18).expect("truncates");
     let found = node.get("/v1/events?range=3d&search=nowhere").await;
     assert_eq!(found.problem(), (503, "shard_unavailable"));
@@ -132,4 +134,26 @@ async fn raw_events_that_the_disk_cannot_read_are_not_taken_for_lost() {
         |shard| local.glance(ShardId(shard), ShardState::saved_raw)?.check_none_is_back().err();
     let refusal = local.shards_here().into_iter().find_map(check);
     assert!(refusal.is_some_and(|why| why.contains("events-") && why.contains("try again")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_to_clickhouse_finds_damaged_windows_and_stops_their_shard() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut clickhouse = TestServer::start(dir.path()).await;
+    clickhouse.kill();
+    let url = clickhouse.url();
+    let (node, end_trust) = node_with_people(move |config| {
+        (config.clickhouse.url, config.clickhouse.minutes) = (url, true);
+    })
+    .await;
+
+    flip_in_place(&node, "/blocks-");
+    end_trust();
+    clickhouse.restart().await;
+    in_time("the shard has stopped", async {
+        while !node.text("/health").await.contains("blocks-") {
+            pause().await;
+        }
+    })
+    .await;
 }

@@ -62,18 +62,19 @@ impl Checksum {
         self.damage.get().map_or(Ok(()), |damage| Err(error(damage.to_string())))
     }
 
-    fn verify(
+    /// Runs a check on the wanted sections of the block, and notes what it finds.
+    fn check(
         &self,
         bytes: &[u8],
         wanted: Sections,
-        now: Option<Duration>,
+        check: impl Fn(&Section, &[u8]) -> Result<(), Damage>,
     ) -> Result<(), StorageError> {
         let mut start = 0;
-        for (at, Section { end, crc32, trust }) in self.sections.iter().enumerate() {
+        for (at, section) in self.sections.iter().enumerate() {
             self.check_known_damage()?;
-            let range = std::mem::replace(&mut start, *end) as usize..*end as usize;
+            let range = std::mem::replace(&mut start, section.end) as usize..section.end as usize;
             if wanted.contains(at)
-                && let Err(damage) = trust.verify(&bytes[range], *crc32, now)
+                && let Err(damage) = check(section, &bytes[range])
             {
                 self.note(damage);
             }
@@ -129,6 +130,12 @@ impl Sources {
         self.check_known_damage()
     }
 
+    /// Like [`Self::load`], for some sections.
+    pub(super) fn load_sections(&self, wanted: Sections) -> Result<(), StorageError> {
+        let load = |_: &Section, bytes: &[u8]| load_pages(bytes).map_err(|_| Damage::Unreadable);
+        self.0.iter().try_for_each(|(bytes, checksum)| checksum.check(bytes, wanted, load))
+    }
+
     /// Reads them all.
     ///
     /// # Errors
@@ -146,6 +153,7 @@ impl Sources {
         wanted: Sections,
         now: Option<Duration>,
     ) -> Result<(), StorageError> {
-        self.0.iter().try_for_each(|(bytes, checksum)| checksum.verify(bytes, wanted, now))
+        let verify = |of: &Section, bytes: &[u8]| of.trust.verify(bytes, of.crc32, now);
+        self.0.iter().try_for_each(|(bytes, checksum)| checksum.check(bytes, wanted, verify))
     }
 }

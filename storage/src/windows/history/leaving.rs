@@ -221,7 +221,8 @@ impl Leaving {
         let ([block], [of]) = (&mut self.blocks[..], &mut self.partitions[..]) else {
             return false;
         };
-        let mut keys: Vec<u32> = block.columns().keys.iter().map(|key| key.to_native()).collect();
+        let mut keys: Vec<u32> =
+            block.counts_or_panic().keys.iter().map(|key| key.to_native()).collect();
         keys.sort_unstable();
         keys.dedup();
         let Some(&below) = keys.get(keys.len() / 2) else { return false };

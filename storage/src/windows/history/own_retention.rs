@@ -179,8 +179,9 @@ impl WindowStore {
             let is_late = end_ms <= before_ms && partition.last_write_ms >= end_ms + DELAY_MS_MAX;
             let is_quiet =
                 partition.last_write_ms.saturating_add(LATE_QUIET_MS) <= self.log_time_ms;
-            let keys =
-                partition.blocks.iter().flat_map(|stored| stored.block.columns().keys.iter());
+            // A shard with an unreadable block stops, and gets here again once it is repaired.
+            let readable = partition.blocks.iter().filter_map(|stored| stored.block.counts().ok());
+            let keys = readable.flat_map(|columns| columns.keys.iter());
             (is_late && is_quiet).then_some((end_ms, keys.map(|key| key.to_native())))
         })
     }

@@ -167,11 +167,9 @@ fn no_key_counts_as_unused_because_of_damage() {
     assert!(store.key_use().keys().is_err());
 }
 
+/// A store with one large block, whose file has been truncated.
 #[cfg(target_os = "linux")]
-#[test]
-fn rewriting_a_block_that_the_disk_cannot_read_does_not_kill_the_process() {
-    use std::panic::{AssertUnwindSafe, catch_unwind};
-
+fn unreadable() -> (WindowStore, tempfile::TempDir) {
     use crate::disk::{Disk, RealDisk};
     use crate::files::ShardFiles;
 
@@ -183,13 +181,39 @@ fn rewriting_a_block_that_the_disk_cannot_read_does_not_kill_the_process() {
     let saved = store.save_plan().write(&mut files).expect("writes");
     store.mark_saved(&saved);
     RealDisk.truncate(&dir.path().join(&saved.manifest.files[0].name), 0).expect("truncates");
+    (store, dir)
+}
 
-    let block = &*store.levels[0][&T0].blocks[0].block;
-    let merge = || drop(make::merge(&[block], Grain::Hour, T0));
-    assert!(catch_unwind(AssertUnwindSafe(merge)).is_err());
-    let rewrite = || drop(rewrite::without(block, &|_, _| true, &mut |_| ()));
-    assert!(catch_unwind(AssertUnwindSafe(rewrite)).is_err());
-    let sources = store.sources();
-    assert!(sources.check_known_damage().is_err() && !sources.has_changed());
-    store.save_plan().checksum();
+#[cfg(target_os = "linux")]
+#[test]
+fn no_reader_of_a_block_that_the_disk_cannot_read_kills_the_process() {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    fn block(store: &WindowStore) -> &Block {
+        &store.levels[0][&T0].blocks[0].block
+    }
+    let readers: [fn(&WindowStore); 4] = [
+        |store| drop(make::merge(&[block(store)], Grain::Hour, T0)),
+        |store| drop(rewrite::without(block(store), &|_, _| true, &mut |_| ())),
+        |store| assert!(rewrite::has_any(block(store), &|_, _| true)),
+        |store| assert!(store.save_plan().events_of(Grain::Minute, &mut |_| true) > 0),
+    ];
+    for read in readers {
+        let (store, _dir) = unreadable();
+        assert!(catch_unwind(AssertUnwindSafe(|| read(&store))).is_err());
+        let sources = store.sources();
+        assert!(sources.check_known_damage().is_err() && !sources.has_changed());
+        store.save_plan().checksum();
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn retention_passes_over_days_that_the_disk_cannot_read() {
+    let (mut store, _dir) = unreadable();
+    let mut partition = store.levels[0].remove(&T0).expect("a partition");
+    (partition.last_write_ms, store.log_time_ms) = (T0 + 1_000 * DAY_MS, T0 + 1_001 * DAY_MS);
+    store.levels[Grain::Day as usize].insert(T0, partition);
+    let keys = Vec::from_iter(store.late_days(i64::MAX).map(|(_, keys)| keys.count()));
+    assert!(keys == [0] && store.sources().check_known_damage().is_err(), "{keys:?}");
 }
