@@ -55,6 +55,7 @@ pub(super) struct Block {
     trust: Trust,
     /// Never reset: a later read may be right although an earlier one was not.
     has_changed: AtomicBool,
+    was_passed_over: AtomicBool,
 }
 
 impl Block {
@@ -80,6 +81,7 @@ impl Block {
             run: OnceLock::new(),
             trust: Trust::default(),
             has_changed: false.into(),
+            was_passed_over: false.into(),
         }
     }
 
@@ -105,6 +107,15 @@ impl Block {
     /// be copied.
     pub fn can_leave_file(&self) -> bool {
         load_pages(&self.file).is_ok()
+    }
+
+    /// Notes that retention had to leave the block as it is, so that the next snapshot tries again.
+    pub fn pass_over(&self) {
+        self.was_passed_over.store(true, Ordering::Relaxed);
+    }
+
+    pub fn was_passed_over(&self) -> bool {
+        self.was_passed_over.load(Ordering::Relaxed)
     }
 
     /// Like [`Self::run_at`], but always verifies the rows. Use this to make a new block of them,

@@ -200,7 +200,8 @@ impl Compaction<'_> {
         let mut periods = BTreeMap::<Period, Vec<(Arc<Block>, bool)>>::new();
         for block in old {
             let (from_ms, to_ms) = block.entry.times;
-            let is_behind = self.reopened.contains(&Arc::as_ptr(block))
+            let is_behind = (self.reopened.contains(&Arc::as_ptr(block))
+                || block.was_passed_over())
                 && table.all.iter().any(|kind| from_ms < kind.gone_ms);
             let has_expired = is_behind
                 || from_ms < gone_ms
@@ -208,6 +209,7 @@ impl Compaction<'_> {
             let may_lose_rows = removals.may_touch(block.entry.times);
             let may_change = has_expired || may_lose_rows;
             if may_change && !block.can_leave_file() {
+                block.pass_over();
                 packer.outdated.extend(may_lose_rows.then_some(Arc::as_ptr(block)));
                 continue;
             }
@@ -304,6 +306,7 @@ fn choose(sizes: &[u64], is_settled: bool) -> std::ops::Range<usize> {
 mod tests {
     use std::os::unix::fs::FileExt;
 
+    use tallymesh_protocol::key::{MetricKind, encode_key};
     use tallymesh_protocol::parcel::Section;
 
     use super::super::Head;
@@ -407,6 +410,37 @@ mod tests {
 
         saved.on_disk.write_all_at(&content, 0).expect("writes");
         assert!(saved.block(1).run().is_some(), "the fault has passed");
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_retention_of_a_name_returns_to_blocks_that_it_could_not_read() {
+        let (mut saved, mut key) = (Saved::new(), Vec::new());
+        encode_key(&mut key, MetricKind::Default, "default", "view", []);
+        let mut kinds = Kinds::default();
+        kinds.admit("default");
+        kinds.number("default", &key, DAY * DAY_MS);
+        let (before, mut after) = (kinds.tables.clone(), kinds.tables);
+        Arc::make_mut(&mut after.get_mut("default").expect("a table").all)[0].gone_ms = i64::MAX;
+        let path = saved.files.dir().join(&saved.old.entry.file.name);
+        let content = std::fs::read(path).expect("reads");
+        let mut compact = |saved_tables| {
+            let compaction = Compaction {
+                files: std::slice::from_ref(&saved.old),
+                reopened: HashSet::new(),
+                received: &[],
+                tables: &after,
+                saved_tables,
+                gone_ms: 0,
+                now_ms: DAY * DAY_MS,
+                is_quiet: false,
+            };
+            compaction.run(&mut saved.files).expect("writes").len()
+        };
+        saved.on_disk.set_len(0).expect("truncates");
+        assert_eq!(compact(Some(&before)), 1);
+        saved.on_disk.write_all_at(&content, 0).expect("writes");
+        assert_eq!(compact(Some(&after)), 0);
     }
 
     #[test]
