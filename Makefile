@@ -27,7 +27,7 @@ export TALLYMESH_DASHBOARD = $(shell cat dashboard/dist/.sources 2>/dev/null)
 demo: export TALLYMESH_QUERY__NAMED_DIR ?= $(CURDIR)/ops/examples/queries
 demo: quick ## Build, start a node (NODES=3: a fleet) with live sample traffic, print the dashboard's URL
 	@nice -n 10 $(SQL) --quiet > $(CARGO_TARGET_DIR)/demo/sql.log 2>&1 & building=$$!; trap '{ pkill -P $$building; kill $$building; } 2> /dev/null || true' EXIT; \
-		$(CARGO_TARGET_DIR)/demo/tallymesh demo --nodes $(or $(NODES),1) --rate $(RATE) --http $(HTTP)
+		$(CARGO_TARGET_DIR)/demo/tallymesh demo --nodes $(or $(NODES),1) --rate $(RATE) --http $(HTTP) --ends-with $$$$
 
 SQL = cargo build --profile demo --locked --package tallymesh-sql
 sql: setup ## Build the program that answers SQL, as `make demo` does by itself

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join3;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::StartError;
 use tallymesh_node_services::background;
@@ -34,6 +35,8 @@ pub use tallymesh_node_services::node::machine::Machine;
 
 /// Name of an actor in the supervision tree. The others are in [`background`].
 const DISK_SPACE: &str = "disk-space";
+/// The last part of `node.drain_timeout`, in which the queries that were ended get their answers.
+const LAST_ANSWERS_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
@@ -242,7 +245,16 @@ impl RunningNode {
                 port.shutdown(drain_timeout).await;
             }
         };
-        tokio::join!(self.server.shutdown(drain_timeout), kafka, postgres);
+        // Queries end a little sooner than their connections, so that clients learn why.
+        let end_queries = async {
+            tokio::time::sleep(drain_timeout - LAST_ANSWERS_TIME.min(drain_timeout / 4)).await;
+            background::end_queries(&app).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            _ = join3(self.server.shutdown(drain_timeout), kafka, postgres) => {}
+            () = end_queries => {}
+        }
         background::stop(&app).await;
         app.router.shutdown().await;
         let dead_letters = app.dead_letters.clone();

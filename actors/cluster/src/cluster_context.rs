@@ -76,6 +76,10 @@ impl ClusterContext for Cluster {
         matches!(self.route(shard), Route::There(_))
     }
 
+    fn is_given_up(&self, shard: ShardId) -> bool {
+        Self::is_given_up(self, shard)
+    }
+
     fn follower_read_barrier(&self, shard: ShardId) -> BoxFuture<'_, Result<(), ReplicatorError>> {
         Self::follow_up(self, shard).boxed()
     }

@@ -59,7 +59,8 @@ impl ShardRouter {
     /// Appends each part (an encoded [`tallymesh_protocol::event::batch::ShardBatch`]) to its
     /// shard, and waits until all are durable and applied, or have failed. The results have the
     /// order of `parts`. Nothing is sent unless every working shard that this node leads has space
-    /// for its part. A part fails at once if its shard has already been down for `timeout`.
+    /// for its part. A part fails at once if its shard has already been down for `timeout`, and
+    /// soon if this node is stopping and the shard has lost its majority.
     pub async fn append(&self, parts: Vec<(ShardId, Bytes)>, timeout: Duration) -> Vec<Outcome> {
         self.append_as(self.request_number(), parts, timeout).await
     }
@@ -144,6 +145,7 @@ impl ShardRouter {
             rounds.answers.extend(here.into_iter().zip(mine).chain(
                 there.into_iter().zip(theirs).flat_map(|((_, of), got)| of.into_iter().zip(got)),
             ));
+            rounds.abandon(|shard| cluster.is_given_up(shard));
         }
         let mut outcomes = rounds.answers;
         (0..parts.len()).map(|at| outcomes.remove(&at).unwrap_or_else(|| not_led(at))).collect()

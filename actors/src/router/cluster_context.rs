@@ -34,6 +34,10 @@ impl ClusterContext for ShardRouter {
         self.cluster().is_some_and(|cluster| cluster.is_led_elsewhere(shard))
     }
 
+    fn is_given_up(&self, shard: ShardId) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.is_given_up(shard))
+    }
+
     fn follower_read_barrier(&self, shard: ShardId) -> BoxFuture<'_, Result<(), ReplicatorError>> {
         self.cluster().map_or_else(
             || ready(Ok(())).boxed(),

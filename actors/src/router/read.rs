@@ -113,7 +113,7 @@ impl ShardRouter {
             let answers = join_all(asked).await;
             rounds.answers.extend(answers.into_iter().flatten());
             // Queries that waited for such a shard would take the places of all others.
-            rounds.abandon(|shard| self.has_long_been_down(shard));
+            rounds.abandon(|shard| self.has_long_been_down(shard) || cluster.is_given_up(shard));
         }
         // The answers show the state at the start of the query or later.
         ShardAnswers { answers: rounds.answers.into_iter().collect(), freshness: began.elapsed() }

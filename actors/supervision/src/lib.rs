@@ -34,6 +34,8 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 /// An actor that fails this many times in a row is reported in the node's health.
 const REPORT_FAILURES_FROM: u32 = 3;
+/// An actor that takes longer than this to stop is named in the log.
+const SLOW_STOP_AFTER: Duration = Duration::from_secs(5);
 
 /// One run of an actor. If it returns, the actor has finished; an error or a panic is a failure.
 type RunFuture = Pin<Box<dyn Future<Output = Result<(), ActorProcessingErr>> + Send>>;
@@ -508,10 +510,12 @@ impl Child {
             is_paused
         });
         let mut lifecycle = self.lifecycle.subscribe();
-        // Cannot fail: the sender is in `self`.
-        let _ = lifecycle
-            .wait_for(|lifecycle| matches!(lifecycle.state, ActorState::Ended | ActorState::Failed))
-            .await;
+        let is_over = |of: &Lifecycle| matches!(of.state, ActorState::Ended | ActorState::Failed);
+        // Neither wait can fail: the sender is in `self`.
+        if tokio::time::timeout(SLOW_STOP_AFTER, lifecycle.wait_for(is_over)).await.is_err() {
+            tracing::warn!(actor = self.name, "still waiting for an actor to finish its work");
+            let _ = lifecycle.wait_for(is_over).await;
+        }
         drop(self.new_run.lock().take());
     }
 }

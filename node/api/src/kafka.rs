@@ -188,7 +188,8 @@ impl Acceptor {
             let _permits = (permit, client_permit);
             // Responses are written whole, so Nagle's algorithm would only add latency.
             let _ = stream.set_nodelay(true);
-            if let Some(connection) = open(shared, stream, tls, peer).await {
+            let opened = stop.run_until_cancelled(open(shared, stream, tls, peer)).await;
+            if let Some(connection) = opened.flatten() {
                 connection.run(stop).await;
             }
         });

@@ -10,6 +10,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::limits::ACCEPT_PAUSE;
 
+/// A shutdown that waits longer than this for connections says so in the log.
+const SLOW_DRAIN_AFTER: Duration = Duration::from_secs(3);
+
 /// The tasks that serve the connections of a port. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionTasks {
@@ -79,7 +82,17 @@ impl Port {
         let _ = self.accepting.await;
         tracker.close();
         stop.cancel();
-        if tokio::time::timeout(drain_timeout, tracker.wait()).await.is_err() {
+        let drained = async {
+            if tokio::time::timeout(SLOW_DRAIN_AFTER, tracker.wait()).await.is_err() {
+                tracing::info!(
+                    protocol = self.protocol,
+                    open = tracker.len(),
+                    "waiting for running requests, up to node.drain_timeout"
+                );
+                tracker.wait().await;
+            }
+        };
+        if tokio::time::timeout(drain_timeout, drained).await.is_err() {
             tracing::warn!(
                 protocol = self.protocol,
                 open = tracker.len(),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::Version;
+use futures::FutureExt;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -100,7 +101,12 @@ impl Connections {
             // Responses are written whole, so Nagle's algorithm would only add latency.
             let _ = stream.set_nodelay(true);
             let timeout = app.config.http.header_timeout.duration();
-            if let Some(wire) = Wire::open(stream, tls.as_deref(), timeout, &app.ids).await {
+            let wire = tokio::select! {
+                biased;
+                wire = Wire::open(stream, tls.as_deref(), timeout, &app.ids) => wire,
+                () = stop.cancelled().then(|()| tokio::time::sleep(idle_time(&app))) => None,
+            };
+            if let Some(wire) = wire {
                 connection(builder, router, (wire, peer), stop, &app).await;
             }
             app.metrics.connections.fetch_sub(1, Ordering::Relaxed);
@@ -194,6 +200,11 @@ fn refuse_handshakes(listener: &TcpListener) {
 #[cfg(not(target_os = "linux"))]
 fn refuse_handshakes(_: &TcpListener) {}
 
+/// How long a client may be silent during shutdown before its connection is closed.
+fn idle_time(app: &AppState) -> Duration {
+    app.config.shutdown_grace().max(IDLE_TIME_MIN)
+}
+
 async fn connection(
     builder: Builder<TokioExecutor>,
     router: Router,
@@ -214,7 +225,6 @@ async fn connection(
         })
     };
     let last_read = LastRead::default();
-    let idle_time = app.config.shutdown_grace().max(IDLE_TIME_MIN);
     let io = TokioIo::new(ClientStream::new(stream, app.ids.clone(), last_read.clone()));
     let serving = builder.serve_connection_with_upgrades(io, service);
     let first_request = app.config.http.header_timeout.duration();
@@ -227,6 +237,8 @@ async fn connection(
     let mut is_stopping = false;
     loop {
         tokio::select! {
+            // What has arrived is read first, so that the client is not taken for idle.
+            biased;
             // Errors are caused by the client: it disconnected, or does not speak HTTP.
             _ = serving.as_mut() => return,
             () = async {
@@ -234,9 +246,13 @@ async fn connection(
                 // HTTP/2 tells the client which requests will still be handled, so there is no need
                 // to wait until the connection is idle.
                 if !is_http2.load(Ordering::Relaxed) {
-                    last_read.idle_for(idle_time).await;
+                    last_read.idle_for(idle_time(app)).await;
                 }
             }, if !is_stopping => {
+                // Hyper would wait for the rest of a first request that has stalled in its head.
+                if !has_request.load(Ordering::Relaxed) {
+                    return;
+                }
                 is_stopping = true;
                 serving.as_mut().graceful_shutdown();
             }

@@ -69,6 +69,9 @@ pub struct DemoArgs {
     /// Restart killed nodes automatically; only applies with multiple nodes
     #[arg(long)]
     pub restart: bool,
+    /// Stop as if on SIGTERM when this parent process exits
+    #[arg(long, value_name = "PID", hide = true)]
+    pub ends_with: Option<u32>,
     #[command(flatten)]
     pub key: KeyArgs,
 }

@@ -19,4 +19,4 @@ pub mod traffic;
 pub mod write;
 
 pub use client::CliError;
-pub use signals::interrupted;
+pub use signals::{end_with, interrupted, unless_interrupted_again};

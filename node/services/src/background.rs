@@ -94,6 +94,12 @@ pub fn start(
     tree.spawn(HISTORY, move |context| history.clone().run(router.clone(), context));
 }
 
+/// Ends all queries. Alerts stop first, or they would record that their rules cannot be judged.
+pub async fn end_queries(app: &App) {
+    app.router.supervisor().stop_actor(ALERTS).await;
+    app.router.queries().shutdown().await;
+}
+
 /// Stops the actors that need the shards, one after the other.
 pub async fn stop(app: &App) {
     app.tables.history().repair_jobs().abandon_all();

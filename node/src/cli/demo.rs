@@ -4,9 +4,10 @@
 use tallymesh_cli::client::KeyArgs;
 use tallymesh_cli::demo::{DemoArgs, reachable, run_fleet, send_traffic};
 use tallymesh_cli::traffic::demo::definitions::definitions;
-use tallymesh_cli::{CliError, interrupted};
+use tallymesh_cli::{CliError, end_with, interrupted};
 
-use crate::boot::{Machine, RunningNode, configured, logs};
+use super::serve::{deaf, shut_down, start_unless};
+use crate::boot::{configured, logs};
 use crate::config::{Config, Secret, Sources};
 use crate::ids::IdGenerator;
 
@@ -21,6 +22,7 @@ pub async fn run(args: DemoArgs) -> Result<(), CliError> {
             args.rate
         )));
     }
+    args.ends_with.map(end_with).transpose()?;
     if args.nodes == 1 { run_one(args).await } else { run_fleet(&args).await }
 }
 
@@ -44,18 +46,15 @@ async fn run_one(args: DemoArgs) -> Result<(), CliError> {
         key = KeyArgs::of(config.auth.own_key.clone());
     }
     logs::start(&config.logs).map_err(CliError::Failed)?;
-    let node = RunningNode::start(config, Machine::this_one())
-        .await
-        .map_err(|e| CliError::Failed(e.to_string()))?;
+    let mut stop = std::pin::pin!(interrupted());
+    let node = start_unless(stop.as_mut(), config).await?;
     let url = reachable(&node.url());
     let sent = tokio::select! {
         sent = send_traffic(&args, key, &url) => sent,
-        stopped = interrupted() => stopped.map_err(
-            |e| CliError::Failed(format!("cannot listen for signals: {e}"))
-        ),
+        stopped = stop => stopped.map_err(deaf),
     };
     eprintln!("\nStopping: finishing running requests ...");
-    node.shutdown().await;
+    shut_down(node).await;
     sent?;
     eprintln!("Stopped. No events are lost, and the next demo continues from here.");
     Ok(())

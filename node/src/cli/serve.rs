@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use rustix::process::Signal;
-use tallymesh_cli::{CliError, interrupted};
+use tallymesh_cli::{CliError, end_with, interrupted, unless_interrupted_again};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::boot::{Machine, RunningNode, configured, logs};
-use crate::config::Sources;
+use crate::config::{Config, Sources};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -30,7 +30,8 @@ Examples:
     tallymesh serve --node n1 --peer 10.0.0.1:7071 --join tallymesh-peers:7071 --expect 3 --set \
                         peer.cookie_file=./cookie
 
-On SIGTERM or Ctrl-C, the node finishes in-flight requests and exits with code 0.";
+On SIGTERM or Ctrl-C, the node finishes in-flight requests and exits with code 0. A second \
+                        Ctrl-C ends it at once, which loses no acknowledged event.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -101,25 +102,43 @@ pub async fn run(args: ServeArgs) -> Result<(), CliError> {
         end_with(parent)?;
     }
     let config = configured(&args.sources()).map_err(|e| CliError::Usage(e.to_string()))?;
-    let deaf = |e| CliError::Failed(format!("cannot listen for signals: {e}"));
     ignore_file_size_signal().map_err(deaf)?;
     logs::start(&config.logs).map_err(CliError::Failed)?;
     ignore_reload_signals().map_err(deaf)?;
     // This listens before the node is ready, so that no signal after that can kill it.
     let mut stop = std::pin::pin!(interrupted());
-    let node = tokio::select! {
+    let node = start_unless(stop.as_mut(), config).await?;
+    stop.await.map_err(deaf)?;
+    shut_down(node).await;
+    Ok(())
+}
+
+/// Stops a node, or exits on a second Ctrl-C.
+pub(super) async fn shut_down(node: RunningNode) {
+    // Only lent, because dropping a node may wait for its disk.
+    unless_interrupted_again(std::pin::pin!(node.shutdown())).await;
+}
+
+/// Starts a node, or exits if `stop` comes first.
+pub(super) async fn start_unless(
+    stop: impl Future<Output = std::io::Result<()>>,
+    config: Config,
+) -> Result<RunningNode, CliError> {
+    tokio::select! {
         biased;
-        stopped = &mut stop => {
+        stopped = stop => {
             stopped.map_err(deaf)?;
             // A start may take minutes, and is safe to abandon at any point.
             std::process::exit(0)
         }
-        node = RunningNode::start(config, Machine::this_one()) => node,
-    };
-    let node = node.map_err(|e| CliError::Failed(e.to_string()))?;
-    stop.await.map_err(deaf)?;
-    node.shutdown().await;
-    Ok(())
+        node = RunningNode::start(config, Machine::this_one()) => {
+            node.map_err(|e| CliError::Failed(e.to_string()))
+        }
+    }
+}
+
+pub(super) fn deaf(error: std::io::Error) -> CliError {
+    CliError::Failed(format!("cannot listen for signals: {error}"))
 }
 
 /// Makes a write beyond `ulimit -f` fail instead of killing the node. The signal is not logged,
@@ -144,14 +163,4 @@ fn ignore_reload_signals() -> std::io::Result<()> {
         });
     }
     Ok(())
-}
-
-fn end_with(parent: u32) -> Result<(), CliError> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
-        .map_err(|e| CliError::Failed(format!("cannot follow process {parent}: {e}")))?;
-    // The parent may have exited before the parent-death signal was set up.
-    match rustix::process::getppid() {
-        Some(pid) if u32::try_from(pid.as_raw_nonzero().get()) == Ok(parent) => Ok(()),
-        _ => Err(CliError::Failed(format!("the parent process {parent} has exited"))),
-    }
 }

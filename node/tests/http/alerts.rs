@@ -501,3 +501,23 @@ async fn mail_waits_until_the_sending_node_has_a_mail_server() {
     assert!(mail.contains("RCPT TO:<ops@a.example>") && mail.contains("errors"), "{mail}");
     until_told(&node, "taken").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_does_not_wait_for_a_silent_channel_whose_message_is_sent_again() {
+    let (clock, receiver) = (ForwardClock::new(), Receiver::new().await);
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |config| {
+        config.alerts.every = Period::ms(50);
+        config.alerts.private_targets = true;
+    })
+    .await;
+    let channel = json!({"kind": "webhook", "url": receiver.url()});
+    assert!(node.put_json("/v1/channels/ops", &channel).await.is_ok());
+    save(&node, "disk", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+    let _unanswered = in_time("a message", receiver.0.accept()).await.expect("a connection");
+    node.restart_with(|_| ()).await;
+    let incidents = node.get("/v1/incidents").await.body;
+    assert!(incidents["data"][0]["deliveries"][0]["answer"].is_null(), "it timed out: {incidents}");
+    clock.advance(TAKEN_MS);
+    assert_eq!(receiver.next(200).await["status"], "firing");
+}

@@ -39,6 +39,11 @@ impl Demo {
             ])
             .arg(dir)
             .args(flags);
+        Self::of(command, nodes)
+    }
+
+    /// Runs a command, and reads its output until it has named so many processes.
+    fn of(mut command: Command, nodes: usize) -> Self {
         command.env_clear().env("TALLYMESH_DISK__READONLY_BELOW", "1MiB");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("starts");
@@ -148,5 +153,18 @@ fn nodes_of_a_demo_that_is_killed_end_too() {
     let mut demo = Demo::start(dir.path(), 2, &[]);
     demo.child.kill().expect("killed");
     demo.child.wait().expect("ended");
+    demo.all_end();
+}
+
+#[test]
+fn a_demo_ends_with_the_shell_that_make_has_started_it_in() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let script = r#""$0" demo --rate 0.2 --http 127.0.0.1:0 --data-dir "$1" --ends-with $$ & \
+                    echo "pid $!" >&2; wait"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, env!("CARGO_BIN_EXE_tallymesh")]).arg(dir.path());
+    let mut demo = Demo::of(shell, 1);
+    demo.until("Press Ctrl-C");
+    demo.child.kill().expect("killed");
     demo.all_end();
 }

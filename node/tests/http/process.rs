@@ -137,6 +137,19 @@ fn a_signal_ends_it_with_0_and_what_cannot_start_exits_with_1() {
 }
 
 #[test]
+fn a_second_ctrl_c_ends_it_at_once() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let mut session = super::terminal::Session::start(|command| {
+        command.args(serve(dir.path()).get_args()).arg("--set=node.shutdown_grace=1h");
+    });
+    session.until("http://");
+    session.press(b"\x03");
+    session.until("Ctrl-C again");
+    session.press(b"\x03");
+    assert_eq!(session.exit_code(), Some(130));
+}
+
+#[test]
 fn files_that_the_node_did_not_write_are_not_deleted() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let write = |name: &str| {

@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_replica::raft::has_quorum;
 
 use crate::{Cluster, Route};
+
+/// How long a node that is stopping waits for the majority of a shard to come back.
+const GIVEN_UP_AFTER: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// Whether this node has no connection to a leader of the shard, or that leader has none to a
@@ -27,6 +31,21 @@ impl Cluster {
     pub fn has_been_down_for(&self, shard: ShardId, time: Duration) -> bool {
         let since = self.inner.down_since.read().get(&shard).copied();
         since.is_some_and(|since| self.now().saturating_sub(since) >= time) && self.is_down(shard)
+    }
+
+    /// Whether this node is stopping, and too few nodes are left for the shard to take a write. A
+    /// shard that only lacks a leader is still worth waiting for.
+    pub fn is_given_up(&self, shard: ShardId) -> bool {
+        if !self.is_leaving() || !self.has_been_down_for(shard, GIVEN_UP_AFTER) {
+            return false;
+        }
+        let connected = self.connected();
+        if let Some(replica) = self.replica(shard) {
+            return !replica.group().has_majority(&connected);
+        }
+        let state = self.state();
+        let placed = state.placement.get(usize::from(shard.0));
+        placed.is_none_or(|of| !has_quorum(&of.replicas.iter().copied().collect(), &connected))
     }
 
     pub(crate) fn note_outages(&self) {

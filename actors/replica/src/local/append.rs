@@ -185,6 +185,10 @@ impl LocalShards {
                         detail: "it is led by another node now".to_owned(),
                     });
                 }
+                Err(_) if cluster.is_given_up(id) => {
+                    let detail = "it has no majority, and this node is shutting down".to_owned();
+                    return Err(AppendError::Unreachable { shard: id, detail });
+                }
                 Err(_) if let Some(obstacle) = self.inner.log.obstacle() => {
                     return Err(blocked(id, obstacle));
                 }

@@ -19,6 +19,9 @@ pub trait ClusterContext: OtherCopies {
     /// itself, and would never answer.
     fn is_led_elsewhere(&self, shard: ShardId) -> bool;
 
+    /// Whether this node is stopping, and too few nodes are left for the shard to take a write.
+    fn is_given_up(&self, shard: ShardId) -> bool;
+
     /// Waits until the replica on this node, which may be a follower, has applied every write that
     /// was acknowledged before the call.
     fn follower_read_barrier(&self, shard: ShardId) -> BoxFuture<'_, Result<(), ReplicatorError>>;

@@ -22,9 +22,9 @@ use super::traffic::{Recipe, backfill, live};
 use super::{DemoArgs, HTTP, RETRY_FOR};
 use crate::client::sender::Sender;
 use crate::client::{CliError, Client, KeyArgs, ServerArgs};
-use crate::interrupted;
 use crate::output::grouped;
 use crate::traffic::demo::definitions::definitions;
+use crate::{interrupted, unless_interrupted_again};
 use watch::{NODES_TO_KILL_ONE, TrafficStats, Watch};
 
 /// Within this time, the nodes must have formed a cluster and elected a leader for every shard.
@@ -49,7 +49,7 @@ pub async fn run(args: &DemoArgs) -> Result<(), CliError> {
     };
     screen.clear();
     eprintln!("\nStopping {} nodes: finishing running requests ...", args.nodes);
-    let killed = nodes.stop().await;
+    let killed = unless_interrupted_again(nodes.stop()).await;
     if !killed.is_empty() {
         eprintln!("{} did not stop in time and had to be killed.", killed.join(", "));
     }

@@ -3,6 +3,7 @@
 //! same id, by which most channels recognize the duplicate.
 
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ use crate::limits::{CHANNEL_GIVE_UP_AFTER_MS, CHANNEL_PAUSE, CHANNEL_PAUSE_MAX};
 
 /// How often to check for due messages.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for messages under way. The others are sent again, as after a crash.
+const LAST_MESSAGES_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Next attempt and current pause for each failing channel. The key includes the channel's version,
 /// so that a corrected channel is tried at once.
@@ -45,15 +48,12 @@ pub async fn run(app: Arc<App>, mut context: Context) {
                     .ok();
             }
             if let Some(notifier) = &notifier {
-                // Not cancelled by a shutdown, so that messages under way are delivered.
-                send(
-                    &app,
-                    notifier,
-                    me,
-                    oldest_of_each_channel(state.alerts.outbox()),
-                    &mut backoffs,
-                )
-                .await;
+                let waiting = oldest_of_each_channel(state.alerts.outbox());
+                let mut sending = pin!(send(&app, notifier, me, waiting, &mut backoffs));
+                if context.wait(&mut sending).await.is_none() {
+                    let _ = tokio::time::timeout(LAST_MESSAGES_TIME_MAX, sending).await;
+                    return;
+                }
             }
         }
         let news = async {

@@ -2,6 +2,8 @@
 
 use serde_json::json;
 use tallymesh_node::config::units::{OrAuto, Period};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
 use crate::http::harness::{TestNode, in_time, lines};
 
@@ -114,6 +116,24 @@ async fn a_request_that_never_ends_does_not_keep_the_node_for_ever() {
     node.until("tallymesh_admission_held_bytes", |held| held > 0.0).await;
     in_time("the end of the node", node.stop()).await;
     assert!(hanging.await.expect("no panic").is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn half_the_head_of_a_request_does_not_delay_the_end() {
+    let mut node = TestNode::start_with(|c| {
+        (c.node.drain_timeout, c.http.header_timeout) = (Period::hours(1), Period::minutes(10));
+    })
+    .await;
+    let mut clients = Vec::new();
+    for before in ["", "GET /ready HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
+        let mut client = TcpStream::connect(node.node().address()).await.expect("connects");
+        let sent = format!("{before}POST /v1/events HTTP/1.1\r\nhost: loc");
+        client.write_all(sent.as_bytes()).await.expect("sends");
+        clients.push(client);
+    }
+    // Connections are accepted in order.
+    assert!(node.get("/ready").await.is_ok());
+    in_time("the end of the node", node.stop()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,9 +17,10 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde_json::{Value, json};
 use tallymesh_node::config::Config;
+use tallymesh_node::config::units::Period;
 use tallymesh_protocol::time::{DAY_MS, rfc3339};
 
-use crate::http::harness::{Answer, ForwardClock, TestNode, answer, in_time};
+use crate::http::harness::{Answer, ForwardClock, TestNode, answer, in_time, pause};
 use crate::http::lake::{crowded, send};
 use crate::http::openapi::contract::Contract;
 
@@ -511,4 +512,49 @@ async fn empty_shards_do_not_hold_back_the_watermark() {
     let got = ask(&node, "select * from events").await.body;
     let yesterday = rfc3339(node.node().app().now_ms() - DAY_MS);
     assert!(got["receipt"]["watermark"].as_str() > Some(yesterday.as_str()), "{got}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_that_are_damaged_or_deleted_are_made_anew() {
+    const SQL: &str = "select count(distinct user_id), max(user_id) from events";
+    let Some(node) = node(|_| ()).await else { return };
+    let event = |n: usize| json!({"event": format!("e{}", n % 9), "user_id": format!("user-{n}")});
+    assert!(node.post_json("/v1/events", &(0..500).map(event).collect()).await.is_ok());
+    let flip = |path: &PathBuf| {
+        let mut bytes = std::fs::read(path).expect("reads");
+        let at = bytes.windows(5).position(|text| text == b"user-").expect("it is not compressed");
+        bytes[at] = b'v';
+        std::fs::write(path, bytes).expect("writes");
+    };
+    let delete = |path: &PathBuf| std::fs::remove_file(path).expect("deletes");
+    assert_eq!(rows(&node, SQL).await, json!([[500, "user-99"]]));
+    // Each query reads other columns as well, so that none is answered from the column cache.
+    for (harm, other) in [(&flip as &dyn Fn(&PathBuf), "event"), (&delete, "session_id")] {
+        let folder = PathBuf::from(&node.config.node.data_dir).join("sql");
+        let paths = folder.read_dir().expect("a folder").flatten().map(|entry| entry.path());
+        let copies = Vec::from_iter(paths.filter(|path| path.is_file()));
+        assert!(copies.len() > 1, "{copies:?}");
+        copies.iter().for_each(harm);
+        let sql = format!("{SQL} where {other} is distinct from user_id");
+        assert_eq!(rows(&node, &sql).await, json!([[500, "user-99"]]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_that_outlasts_a_shutdown_is_told_so() {
+    let Some(mut node) = node(|config| config.node.drain_timeout = Period::seconds(2)).await else {
+        return;
+    };
+    let endless = "select count(*) from generate_series(1, 900000) a, generate_series(1, 900000) b \
+                   where a.value % 7 < b.value % 5";
+    let asked = node.request(Method::POST, "/v1/sql").json(&json!({ "query": endless }));
+    let asked = tokio::spawn(answer(asked));
+    in_time("it runs", async {
+        while node.get("/v1/queries").await.body["data"][0].is_null() {
+            pause().await;
+        }
+    })
+    .await;
+    node.stop().await;
+    assert_eq!(asked.await.expect("an answer").problem(), (503, "shutting_down"));
 }

@@ -57,3 +57,20 @@ async fn clients_speak_tls_and_a_new_certificate_needs_no_restart() {
     // The invalid certificate is refused and logged; the old one stays in use.
     assert!(second.get(&url).send().await.is_ok());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handshake_that_never_begins_does_not_delay_the_end() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let trusting = issue(dir.path());
+    let mut node = TestNode::start_with(|c| {
+        c.http.tls_cert = dir.path().join("cert.pem").display().to_string();
+        c.http.tls_key = dir.path().join("key.pem").display().to_string();
+        c.kafka.addr = format!("{HOST}:0");
+        (c.node.drain_timeout, c.http.header_timeout) = (Period::hours(1), Period::minutes(10));
+    })
+    .await;
+    let _silent = [node.node().kafka_address().expect("a port"), node.node().address()]
+        .map(|address| std::net::TcpStream::connect(address).expect("connects"));
+    assert!(trusting.get(node.url("/ready")).send().await.is_ok());
+    in_time("the end of the node", node.stop()).await;
+}

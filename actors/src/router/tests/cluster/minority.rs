@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicU64;
 
 use futures::FutureExt;
 use openraft::ChangeMembers;
+use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::group::MetaStorage;
 use tallymesh_replica::raft::{Alone, Peer};
 use tallymesh_replica::replicator::ReplicatorError;
@@ -71,6 +72,57 @@ async fn the_last_node_to_stop_does_not_wait_for_writes_that_have_no_majority() 
     let outcomes = last.append(vec![(SHARD, batch(10..20))], Duration::from_millis(200)).await;
     assert!(outcomes[0].is_err(), "{outcomes:?}");
     tokio::time::timeout(STOPPED_WITHIN, last.shutdown()).await.expect("it stops");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_stopping_gives_up_writes_that_have_no_majority() {
+    for is_leader in [true, false] {
+        let nodes = cluster_of(3).await;
+        let leads = |node: &(ShardRouter, Cluster, _)| node.1.route(SHARD) == Route::Here;
+        until("it is led", || {
+            nodes.iter().all(|node| node.0.is_ready()) && nodes.iter().any(leads)
+        })
+        .await;
+        let at = nodes.iter().position(|node| leads(node) == is_leader).expect("such a node");
+        let (last, cluster, _) = &nodes[at];
+        let others = nodes.iter().enumerate().filter(|(other, _)| *other != at);
+        // It must not become the leader in their place, nor hand over to them.
+        if !is_leader {
+            cluster.leave();
+        }
+        futures::future::join_all(others.map(|(_, node)| node.0.shutdown())).await;
+        let append = last.append(vec![(SHARD, batch(0..10))], 100 * PATIENCE);
+        let stop = async {
+            until("it is down", || cluster.has_been_down_for(SHARD, Duration::from_secs(2))).await;
+            assert_eq!(cluster.is_given_up(SHARD), !is_leader, "only while stopping");
+            last.leave().await;
+        };
+        let both = tokio::time::timeout(PATIENCE, futures::future::join(append, stop)).await;
+        let (outcomes, ()) = both.expect("the write is given up");
+        assert!(outcomes[0].as_ref().is_err_and(AppendError::is_retryable), "{outcomes:?}");
+        last.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_loss_of_a_recovery_reaches_back_to_an_import_that_was_under_way() {
+    let nodes = cluster_of(3).await;
+    until("all are ready", || nodes.iter().all(|node| node.0.is_ready())).await;
+    let (router, cluster, _) = &nodes[0];
+    router.append(vec![(SHARD, batch(0..10))], PATIENCE).await[0].as_ref().expect("appended");
+    until("it has them", || router.local().copy_here(SHARD).is_some_and(|of| of.0 == 10)).await;
+    futures::future::join_all(nodes[1..].iter().map(|node| node.0.shutdown())).await;
+    let (by, lost) = (Author::default(), nodes[1..].iter().map(|node| node.1.me()).collect());
+    let recover = async {
+        while cluster.recover(&by, &lost, false, |_, _, _| Ok(Vec::new())).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, recover).await.expect("recovers");
+    let loss = router.agreed().losses().values().next().cloned().expect("a loss");
+    assert_eq!(loss.times().start, EVENT_TIME_MS);
+    assert!(!loss.arrivals().contains(&EVENT_TIME_MS));
+    router.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
