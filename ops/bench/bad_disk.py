@@ -7,6 +7,7 @@
 The leader of the only shard has its data on ext4, on a loop device that this script serves. Once
 every query has been answered, the largest file of the chosen kind is damaged and dropped from the
 page cache. After --wait seconds the queries are asked again, and once more after a restart.
+A single node is killed before its log is damaged, and then salvaged.
 
 sector: the middle half of the file gives I/O errors. flip: one bit in each page of it is wrong.
 truncate: another program cuts the file in half.
@@ -124,6 +125,10 @@ def evict(pid, path):
             span = (ctypes.c_size_t * 2)(start, end - start)
             ctypes.CDLL(None).syscall(PROCESS_MADVISE, process, span, 1, MADV_PAGEOUT, 0)
     os.close(process)
+    uncache(path)
+
+
+def uncache(path):
     with open(path) as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -172,7 +177,7 @@ def run(args, nodes, damage):
             if status != 200:
                 return answer.get("code", "no answer")
             is_right = answer["data"] == right[name][1]["data"]
-            return "right" if is_right else "WRONG" if answer["receipt"]["complete"] else "incomplete"
+            return "incomplete" if not answer["receipt"]["complete"] else "right" if is_right else "WRONG"
 
         outcomes = ", ".join(f"{name}: {outcome(name, *answer)}" for name, answer in ask().items())
         time.sleep(1)
@@ -183,9 +188,11 @@ def run(args, nodes, damage):
     times = f"from={from_ms}&to={from_ms + 2 * DAY_MS}"
     start(*range(args.nodes))
     send_events(nodes.http[0], from_ms, "view")
-    time.sleep(args.settle)
+    # A snapshot would make the log unnecessary.
+    is_salvaged = args.kind == "log" and args.nodes == 1
+    time.sleep(0 if is_salvaged else args.settle)
     # Leadership moves on with each restart.
-    for turn in range(20):
+    for turn in range(0 if is_salvaged else 20):
         leader = request(nodes.http[-1], "/v1/cluster")[1]["shards"][0]["leader"]
         if turn > 0 and (args.nodes == 1 or leader == "n1"):
             break
@@ -194,13 +201,19 @@ def run(args, nodes, damage):
     for status, answer in right.values():
         assert status == 200, answer
 
+    if is_salvaged:
+        nodes.kill(0)
     path = max(nodes.data_dir(0).glob(KINDS[args.kind][0]), key=lambda path: path.stat().st_size)
     print(f"{args.fault} in {path.name}, {path.stat().st_size} bytes")
     if args.fault == "truncate":
         os.truncate(path, path.stat().st_size // 2)
     else:
         pages = pages_on_disk(path)
-        damage(dict.fromkeys(pages[len(pages) // 4 : len(pages) * 3 // 4], args.fault))
+        damage(dict.fromkeys(pages[len(pages) // 4 : None if args.to_end else len(pages) * 3 // 4], args.fault))
+    if is_salvaged:
+        uncache(path), start(0), report("after a restart"), nodes.kill(0)
+        subprocess.run([args.binary, "salvage", "--yes", "--data-dir", nodes.data_dir(0)])
+        return start(0), report("after a salvage")
     time.sleep(args.wait)
     if nodes.processes[0].poll() is None and path.exists():
         evict(nodes.processes[0].pid, path)
@@ -224,6 +237,7 @@ def main():
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("fault", choices=["sector", "flip", "truncate"])
     parser.add_argument("--nodes", type=int, default=1, choices=[1, 3])
+    parser.add_argument("--to-end", action="store_true", help="the last quarter of the file goes bad, too")
     parser.add_argument("--first", choices=["events", *READERS], help="what meets the damage before the queries do")
     parser.add_argument("--settle", type=int, default=20, help="seconds for the events to reach their files")
     parser.add_argument("--wait", type=int, default=60, help="seconds between the damage and the queries")
