@@ -52,6 +52,7 @@ use apply::requests::RecentRequests;
 use apply::running_checksum::RunningChecksum;
 use changes::ChangeFeed;
 use keys::{DimensionUse, KeyId, KeyTable, MetricKeys};
+use late::RecentLate;
 use replay::Replays;
 
 /// Options that each replica may choose for itself. They do not influence the state.
@@ -91,6 +92,7 @@ pub struct ShardState {
     /// Log index of the last durable snapshot that this state knows of.
     saved_index: Option<u64>,
     late: Arc<LateChanges>,
+    recent_late: RecentLate,
 }
 
 /// Totals since the shard was created.
@@ -193,6 +195,7 @@ impl ShardState {
             used_keys: None,
             saved_index: None,
             late: LateChanges::begin().into(),
+            recent_late: RecentLate::default(),
         }
     }
 
@@ -218,12 +221,10 @@ impl ShardState {
         self.saved_index
     }
 
-    /// How far back the late events of the last minutes of log time are dated, as in an import: the
-    /// start of an hour, UTC milliseconds. If the next entries are lost, they may have had more.
+    /// How far back the late events of the last minutes of log time are dated, as during an import.
+    /// It is the start of a minute, UTC milliseconds.
     pub fn late_from_ms(&self) -> Option<i64> {
-        /// Long enough for the pauses of an import.
-        const LOOK_BACK_MS: i64 = 5 * tallymesh_protocol::time::MINUTE_MS;
-        self.windows.oldest_late_hour_ms(self.log_time_ms.saturating_sub(LOOK_BACK_MS))
+        self.recent_late.at(self.log_time_ms).oldest_ms()
     }
 
     /// Returns the counters of changes to closed windows since the process started. Query caches

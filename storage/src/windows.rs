@@ -409,19 +409,6 @@ impl WindowStore {
         self.settings.retention_ms(grain).map(|kept_ms| self.log_time_ms.saturating_sub(kept_ms))
     }
 
-    /// Start of the oldest hour that got rows after it had closed, at or after the log time
-    /// `since_ms`. Both are UTC milliseconds.
-    pub fn oldest_late_hour_ms(&self, since_ms: i64) -> Option<i64> {
-        let minutes = self.levels[Grain::Minute as usize].iter();
-        let sealed = minutes.map(|(hour_ms, partition)| (*hour_ms, partition.last_write_ms));
-        let open = self.active_hours.iter().map(|hour| (hour.hour_ms, hour.last_write_ms));
-        let closed_after_ms = HOUR_MS.saturating_add(self.settings.lateness_ms);
-        let is_late = |(hour_ms, written_ms): &(i64, i64)| {
-            *written_ms >= since_ms.max(hour_ms.saturating_add(closed_after_ms))
-        };
-        sealed.chain(open).filter(is_late).map(|(hour_ms, _)| hour_ms).min()
-    }
-
     /// The days (their start, UTC milliseconds) with windows of a grain.
     pub fn days(&self, grain: Grain) -> BTreeSet<i64> {
         let stored = self

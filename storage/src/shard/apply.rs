@@ -439,8 +439,9 @@ impl ShardState {
             *self.other_rows.entry(id).or_default() += rows[entry as usize];
         }
         self.running_checksum.rows(rows_sum);
-        // The late rows are published now.
-        drop(late);
+        if let Some(oldest_ms) = late.finish() {
+            self.recent_late.note(self.log_time_ms, oldest_ms);
+        }
         let is_kept = keeps_raw && raw_section(part.bytes).is_some();
         if counts.counted > 0 {
             let (first, kept) = (self.raw.next(), if is_kept { counts.counted } else { 0 });

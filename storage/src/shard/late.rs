@@ -7,7 +7,9 @@
 //! windows are open again.
 //!
 //! This is not part of the replicated state: counting begins when the process starts, and replicas
-//! may differ.
+//! may differ. Neither is [`RecentLate`], although snapshots keep it.
+
+mod recent;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +21,8 @@ use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery, TimeRange};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS, MINUTE_MS};
+
+pub use recent::RecentLate;
 
 /// Maximum number of (metric, day) pairs that are tracked. Further changes count for all metrics of
 /// their day.
@@ -243,6 +247,13 @@ impl<'a> LateRows<'a> {
             within_ms = (time_ms - self.hour_ms) as u64;
         }
         self.minutes |= 1 << (within_ms / MINUTE_MS as u64);
+    }
+
+    /// Publishes the rows, and returns the start of the oldest minute that has one.
+    pub fn finish(mut self) -> Option<i64> {
+        self.leave_hour();
+        let (hour, minutes) = self.hours.iter().min()?;
+        Some(hour * HOUR_MS + i64::from(minutes.trailing_zeros()) * MINUTE_MS)
     }
 
     fn leave_hour(&mut self) {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::changes::{ChangeFeed, ChangesSave};
 use super::keys::{KeyId, KeyTable, KeysManifest, KeysSave};
+use super::late::RecentLate;
 use super::replay::{Replays, ReplaysSave, SavedReplays};
 use super::requests::{RecentRequests, SavedRequests};
 use super::{Counters, LateChanges, RunningChecksum, ShardOptions, ShardState, window_settings};
@@ -30,6 +31,7 @@ pub struct ShardSave {
     log_time_ms: i64,
     settings: ShardSettings,
     whole_since: WholeSince,
+    recent_late: RecentLate,
     counters: Counters,
     running_checksum: u64,
     keys: KeysSave,
@@ -178,6 +180,7 @@ impl ShardSave {
             log_time_ms: self.log_time_ms,
             settings: self.settings,
             whole_since: self.whole_since,
+            recent_late: self.recent_late,
             counters: self.counters,
             trail: self.running_checksum,
             keys,
@@ -224,6 +227,7 @@ impl ShardState {
             log_time_ms: self.log_time_ms,
             settings: self.settings.clone(),
             whole_since: self.whole_since,
+            recent_late: self.recent_late.at(self.log_time_ms),
             counters: self.counters,
             running_checksum: self.running_checksum.hash(),
             keys: self.keys.save_plan(),
@@ -391,6 +395,7 @@ impl ShardState {
             whole_since: manifest.whole_since,
             saved_index: Some(manifest.applied_index),
             late: LateChanges::begin().into(),
+            recent_late: manifest.recent_late.clone(),
         })
     }
 }

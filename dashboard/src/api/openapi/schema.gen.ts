@@ -5561,6 +5561,12 @@ export interface components {
         RecordedLoss: {
             /**
              * Format: date-time
+             * @description Events that arrived before this time are not lost, so do not send them again. It is later
+             *     than `from` if late events were arriving, as during an import. Null if `from` is.
+             */
+            arrived_from: string | null;
+            /**
+             * Format: date-time
              * @description Time from which events may be missing. Null if a shard has lost all its events.
              */
             from: string | null;

@@ -90,6 +90,8 @@ async fn answers_tell_of_an_import_that_was_lost_in_part() {
         let (is_done, said) = salvage(&node, &["--yes"]);
         assert!(is_done && said.contains(&format!("to {}", &rfc3339(day_ms)[..16])), "{said}");
         node.restart_with(|_| {}).await;
+        let loss = node.get("/v1/cluster/losses").await.body["data"][0].take();
+        assert!(loss["arrived_from"].as_str() > Some(&rfc3339(day_ms + 19 * DAY_MS)), "{loss}");
         for (from_ms, is_complete) in [(day_ms, false), (day_ms - DAY_MS, true)] {
             let path = format!("/v1/query?metric=*&from={from_ms}&to={}", from_ms + DAY_MS);
             let answer = node.get(&path).await.body;

@@ -21,6 +21,7 @@ use crate::raw::RawManifest;
 use crate::shard::Counters;
 use crate::shard::changes::ChangesManifest;
 use crate::shard::keys::{KeyId, KeysManifest};
+use crate::shard::late::RecentLate;
 use crate::shard::replay::ReplaysManifest;
 use crate::shard::requests::SavedRequests;
 use crate::windows::WindowsManifest;
@@ -68,6 +69,9 @@ pub struct Manifest {
     pub settings: ShardSettings,
     #[serde(default, skip_serializing_if = "is_always")]
     pub whole_since: WholeSince,
+    /// Needs no new version, because an older build may drop it.
+    #[serde(default, skip_serializing_if = "RecentLate::is_empty")]
+    pub recent_late: RecentLate,
     pub counters: Counters,
     /// The running checksum of this replica; 0 if unknown.
     #[serde(default)]

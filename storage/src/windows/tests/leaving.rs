@@ -245,20 +245,6 @@ fn days_leave_for_their_keys_although_late_events_keep_coming() {
 }
 
 #[test]
-fn an_hour_is_late_if_it_was_written_lately_and_after_it_had_closed() {
-    let closed_ms = T0 + HOUR_MS + settings().lateness_ms;
-    for (written_ms, late) in [(closed_ms - 1, None), (closed_ms, Some(T0))] {
-        let mut store = WindowStore::new(settings());
-        store.append(written_ms, row(1, T0 + 5, 1));
-        for _open_then_sealed in 0..2 {
-            assert_eq!(store.oldest_late_hour_ms(written_ms), late);
-            assert_eq!(store.oldest_late_hour_ms(written_ms + 1), None);
-            store.tick(written_ms + 10 * MINUTE_MS);
-        }
-    }
-}
-
-#[test]
 fn late_days_are_left_alone_for_a_minute_after_a_write() {
     let (mut store, last_write_ms) = (WindowStore::new(settings()), T0 + 1_000 * DAY_MS);
     store.levels[Grain::Day as usize].insert(T0, Partition { blocks: Vec::new(), last_write_ms });

@@ -51,6 +51,10 @@ pub struct RecordedLoss {
     /// Time from which events may be missing. Null if a shard has lost all its events.
     #[schema(required, format = DateTime)]
     from: Option<String>,
+    /// Events that arrived before this time are not lost, so do not send them again. It is later
+    /// than `from` if late events were arriving, as during an import. Null if `from` is.
+    #[schema(required, format = DateTime)]
+    arrived_from: Option<String>,
     /// Time of the recovery.
     #[schema(format = DateTime)]
     to: String,
@@ -60,7 +64,8 @@ pub struct RecordedLoss {
 
 fn shown((&id, loss): (&u32, &Loss)) -> RecordedLoss {
     let (from, to) = (loss.since_ms().map(rfc3339), rfc3339(loss.at_ms));
-    RecordedLoss { id, from, to, shards: loss.shards.keys().copied().collect() }
+    let arrived_from = from.as_ref().map(|_| rfc3339(loss.arrivals().start));
+    RecordedLoss { id, from, arrived_from, to, shards: loss.shards.keys().copied().collect() }
 }
 
 /// List losses

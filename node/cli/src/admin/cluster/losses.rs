@@ -10,6 +10,7 @@ use crate::output::{Format, OutputArgs, Table, confirm, print_json};
 const EXAMPLES: &str = "\
 `tallymesh cluster recover` may lose acknowledged events. Answers about their time then say that
 they are incomplete, and the history files and the last backup that may hold them are kept.
+Send again only what arrived in that time, whatever its date: older ids are no longer recognised.
 
 Examples:
   List the losses:
@@ -51,13 +52,14 @@ pub async fn run(args: LossesArgs) -> Result<(), CliError> {
     if args.output.format == Format::Json {
         return print_json(&all);
     }
-    let mut table = Table::new(["id", "from", "to", "shards"]);
+    let mut table = Table::new(["id", "dated from", "arrived from", "to", "shards"]);
     for loss in all["data"].as_array().into_iter().flatten() {
         let from = loss["from"].as_str().unwrap_or("the beginning");
         let shards: Vec<u16> = serde_json::from_value(loss["shards"].clone()).unwrap_or_default();
         table.row(vec![
             loss["id"].clone(),
             json!(from),
+            json!(loss["arrived_from"].as_str().unwrap_or(from)),
             loss["to"].clone(),
             json!(ranges(&shards)),
         ]);
