@@ -103,7 +103,9 @@ async fn one_of_three_goes_on_when_two_are_lost_for_good() -> Result<()> {
     let (http, nodes) = (&test.fleet.http, &test.fleet.nodes);
     let losses = http.get_ok(&nodes[2], "/v1/cluster/losses", &[]).await?;
     ensure!(losses["data"][0]["shards"] == json!([0, 1, 2, 3]), "{losses}");
-    let counted = http.get_ok(&nodes[2], "/v1/query", &[("metric", "*"), ("range", "1d")]).await?;
+    // The writers send late events, too, so the loss may be dated back by days.
+    let from = losses["data"][0]["from"].as_str().unwrap_or_default();
+    let counted = http.get_ok(&nodes[2], "/v1/query", &[("metric", "*"), ("from", from)]).await?;
     ensure!(counted["receipt"]["complete"] == false, "{counted}");
     ensure!(counted["receipt"]["lost"]["from"] == losses["data"][0]["from"], "{counted}");
     let dismissed = test.fleet.until("the loss is dismissed", PATIENCE, async || {
