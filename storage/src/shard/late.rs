@@ -85,6 +85,11 @@ static BEGUN: AtomicU64 = AtomicU64::new(0);
 /// A bit set of the minutes of an hour.
 type Minutes = u64;
 
+/// Start of the first of some minutes, given the number of their hour, UTC milliseconds.
+fn first_minute_ms((hour, minutes): (&i64, &Minutes)) -> i64 {
+    hour * HOUR_MS + i64::from(minutes.trailing_zeros()) * MINUTE_MS
+}
+
 /// Windows of an hour that late rows have reopened.
 #[derive(Clone, Copy, Debug)]
 struct Reopened {
@@ -129,9 +134,7 @@ impl LateWindows {
 
     /// Start of the oldest window, UTC milliseconds.
     pub fn oldest_ms(&self) -> Option<i64> {
-        self.0
-            .first_key_value()
-            .map(|(hour, minutes)| hour * HOUR_MS + i64::from(minutes.trailing_zeros()) * MINUTE_MS)
+        self.0.first_key_value().map(first_minute_ms)
     }
 }
 
@@ -252,8 +255,7 @@ impl<'a> LateRows<'a> {
     /// Publishes the rows, and returns the start of the oldest minute that has one.
     pub fn finish(mut self) -> Option<i64> {
         self.leave_hour();
-        let (hour, minutes) = self.hours.iter().min()?;
-        Some(hour * HOUR_MS + i64::from(minutes.trailing_zeros()) * MINUTE_MS)
+        self.hours.iter().min().map(first_minute_ms)
     }
 
     fn leave_hour(&mut self) {

@@ -109,7 +109,7 @@ impl Block {
         load_pages(&self.file).is_ok()
     }
 
-    /// Notes that retention had to leave the block as it is, so that the next snapshot tries again.
+    /// Notes that retention may have missed the block while it was unreadable, so that it returns.
     pub fn pass_over(&self) {
         self.was_passed_over.store(true, Ordering::Relaxed);
     }

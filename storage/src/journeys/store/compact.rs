@@ -85,8 +85,6 @@ impl Sink for Days {
 /// What a snapshot starts from.
 pub(super) struct Compaction<'a> {
     pub files: &'a [Arc<BlockFile>],
-    /// The blocks that could not be read until now, so that retention may have passed them by.
-    pub reopened: HashSet<*const Block>,
     pub received: &'a [Arc<Received>],
     pub tables: &'a Tables,
     /// The tables of the last snapshot, whose retention the blocks reflect.
@@ -200,9 +198,8 @@ impl Compaction<'_> {
         let mut periods = BTreeMap::<Period, Vec<(Arc<Block>, bool)>>::new();
         for block in old {
             let (from_ms, to_ms) = block.entry.times;
-            let is_behind = (self.reopened.contains(&Arc::as_ptr(block))
-                || block.was_passed_over())
-                && table.all.iter().any(|kind| from_ms < kind.gone_ms);
+            let is_behind =
+                block.was_passed_over() && table.all.iter().any(|kind| from_ms < kind.gone_ms);
             let has_expired = is_behind
                 || from_ms < gone_ms
                 || lapsed.iter().any(|own| from_ms < own.1 && to_ms >= own.0);
@@ -352,7 +349,6 @@ mod tests {
         fn compact(&mut self, gone_ms: i64, received: &[Arc<Received>]) -> Vec<Arc<BlockFile>> {
             let compaction = Compaction {
                 files: std::slice::from_ref(&self.old),
-                reopened: HashSet::new(),
                 received,
                 tables: &Tables::from([("default".to_owned(), Table::default())]),
                 saved_tables: None,
@@ -427,7 +423,6 @@ mod tests {
         let mut compact = |saved_tables| {
             let compaction = Compaction {
                 files: std::slice::from_ref(&saved.old),
-                reopened: HashSet::new(),
                 received: &[],
                 tables: &after,
                 saved_tables,

@@ -4,7 +4,6 @@
 use std::iter::once;
 use std::sync::Arc;
 
-use hashbrown::HashSet;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::key_hash;
 
@@ -165,16 +164,14 @@ impl JourneysSave {
     /// # Errors
     /// I/O errors.
     pub fn write(mut self, files: &mut dyn ImmutableFiles) -> Result<SavedJourneys, StorageError> {
-        let mut reopened = HashSet::new();
         for file in &mut self.files {
             if let Some(open) = file.reopen(files)? {
-                reopened.extend(open.blocks.iter().flatten().map(Arc::as_ptr));
+                open.blocks.iter().flatten().for_each(|block| block.pass_over());
                 *file = Arc::new(open);
             }
         }
         let compaction = Compaction {
             files: &self.files,
-            reopened,
             received: &self.received,
             tables: &self.tables,
             saved_tables: self.saved_kinds.as_ref().map(|saved| &saved.0),

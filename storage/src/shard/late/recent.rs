@@ -14,16 +14,21 @@ const PERIOD_MS: i64 = 5 * MINUTE_MS;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RecentLate(BTreeMap<i64, i64>);
 
+/// The number of the oldest period that is remembered at a log time.
+fn first_period(log_time_ms: i64) -> i64 {
+    log_time_ms / PERIOD_MS - 1
+}
+
 impl RecentLate {
     pub fn note(&mut self, log_time_ms: i64, event_time_ms: i64) {
-        *self = self.at(log_time_ms);
+        self.0.retain(|period, _| *period >= first_period(log_time_ms));
         let oldest_ms = self.0.entry(log_time_ms / PERIOD_MS).or_insert(event_time_ms);
         *oldest_ms = event_time_ms.min(*oldest_ms);
     }
 
     /// What is still remembered at a log time.
     pub fn at(&self, log_time_ms: i64) -> Self {
-        Self(self.0.clone().split_off(&(log_time_ms / PERIOD_MS - 1)))
+        Self(self.0.clone().split_off(&first_period(log_time_ms)))
     }
 
     pub fn oldest_ms(&self) -> Option<i64> {
