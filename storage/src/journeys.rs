@@ -16,8 +16,10 @@ mod store;
 pub use backfill::{Backfill, FileNumbers, numbers_in};
 pub use gather::{GatherStopped, Gathering, READ_BYTES_MAX};
 pub use known_rows::KnownRows;
-pub(crate) use store::{Delivery, JourneysManifest, JourneysSave, Piece, SavedJourneys};
+pub(crate) use store::{
+    Delivery, JourneysManifest, JourneysSave, Piece, Said, SavedJourneys, Wanted,
+};
 pub use store::{
-    JourneyStats, JourneyStore, PinnedJourneys, RowFile, RowsDamaged, SealedParcel, WithRows,
-    own_rows_kept_ms,
+    JourneyStats, JourneyStore, LostRows, PinnedJourneys, RawRows, RawRowsQuery, RawRowsScan,
+    RebuildStopped, RebuiltRows, RowFile, RowsDamaged, RowsRebuild, SealedParcel, WithRows,
 };

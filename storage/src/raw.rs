@@ -42,7 +42,7 @@ pub(crate) use find::{Done, Needs};
 pub use find::{FindStopped, Looked, OpenRaw, PinnedRaw, RawOpener, SearchProgress};
 pub use held::HeldRaw;
 pub use leaving::{Each, FILE_ARRIVALS_MS_MAX, LeavingRaw, StoredEvent};
-pub use own_retention::ExpiredEarlier;
+pub use own_retention::{ExpiredEarlier, own_rows_kept_ms};
 pub use part::BatchToStore;
 pub(crate) use part::RawPart;
 pub use reassembly::NeededRaw;
@@ -399,8 +399,18 @@ impl RawStore {
     /// Like [`Self::kept_since_ms`], for the events that match a query, and by their own time as
     /// well as by their arrival.
     pub(crate) fn whole_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
-        let gone_ms = self.gone_ms.max(self.own.since_ms(asked));
-        let gone_ms = gone_ms.filter(|gone_ms| self.began_ms < Some(*gone_ms));
+        self.whole_after(self.own.since_ms(asked))
+    }
+
+    /// Like [`Self::whole_since_ms`], for all events whose journey rows are kept for longer than
+    /// they are.
+    pub(crate) fn outlived_since_ms(&self) -> Option<i64> {
+        self.whole_after(self.own.outlived_since_ms())
+    }
+
+    fn whole_after(&self, own_gone_ms: Option<i64>) -> Option<i64> {
+        let gone_ms =
+            self.gone_ms.max(own_gone_ms).filter(|gone_ms| self.began_ms < Some(*gone_ms));
         let dated_ms = gone_ms.map(|gone_ms| self.ahead.dated_before_ms(gone_ms));
         self.since_ms.max(dated_ms).max(self.ahead.missed_until_ms)
     }

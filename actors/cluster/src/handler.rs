@@ -19,6 +19,7 @@ use tallymesh_replica::raft::RaftReplica;
 use tallymesh_replica::raft::peers::no_replica;
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::status::ShardAnswer;
+use tallymesh_storage::journeys::RawRows;
 use tallymesh_storage::shard::ShardState;
 use tokio::time::Instant;
 
@@ -300,6 +301,10 @@ impl Cluster {
             Ask::StoredRows { shard, asked } => {
                 let rows = local.stored_rows_for_others(self, ShardId(shard), *asked, deadline);
                 Ok(rows.await.into())
+            }
+            Ask::RawRows { shard, asked } => {
+                let rows = local.raw_rows(self, ShardId(shard), *asked, deadline).await;
+                Ok(RawRows::encode(rows).into())
             }
             Ask::HistoryFile { name } => {
                 let copy = local.file_here(&name).map_err(failed)?;

@@ -19,6 +19,7 @@ use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::query::journeys::ShardRowsQuery;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
+use tallymesh_storage::journeys::RawRowsQuery;
 
 use super::meta::MetaCommand;
 use super::services::Exports;
@@ -124,6 +125,9 @@ pub enum Ask {
     /// Asks for the journey rows that a shard stores. Answered by
     /// [`tallymesh_protocol::query::journeys::StoredRows`] or a problem.
     StoredRows { shard: u16, asked: Box<ShardRowsQuery> },
+    /// Asks for journey rows that are made of a shard's raw events. Answered by
+    /// [`tallymesh_storage::journeys::RawRows`] or a problem.
+    RawRows { shard: u16, asked: Box<RawRowsQuery> },
     /// Asks for a history file of a shard. Answered by its content.
     HistoryFile { name: String },
     /// Asks a leader for the files that its shard has in the store. Answered by names and sizes.

@@ -151,8 +151,8 @@ impl ShardRouter {
         let from = rfc3339(times.iter().map(|times| times.0).min()?);
         let to = rfc3339(times.iter().map(|times| times.1).max()?);
         Some(format!(
-            "some journey rows of {} between {from} and {to} are damaged on this node: tallymesh \
-             lake repair",
+            "some journey rows of {} between {from} and {to} are damaged on this node: run \
+             `tallymesh lake repair` while backups or raw events still have them",
             named_shards(&shards)
         ))
     }

@@ -296,7 +296,11 @@ impl Node {
         self.shard_files("rollups-")
     }
 
-    fn shard_files(&self, prefix: &str) -> Result<Vec<PathBuf>> {
+    /// The files of all its shards whose names begin with `prefix`.
+    ///
+    /// # Errors
+    /// A directory cannot be read.
+    pub fn shard_files(&self, prefix: &str) -> Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for shard in std::fs::read_dir(self.data_dir.join("shards"))? {
             for file in std::fs::read_dir(shard?.path())? {

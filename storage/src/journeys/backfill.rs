@@ -106,9 +106,7 @@ impl Backfill {
         let mut add = |tenant: &str, raw: &RawEvent<'_>| {
             // Expired events get no rows. A deletion would not have found them, so they may be
             // those of people who have been forgotten.
-            let is_gone = self.raw.taken().has(raw.number)
-                || self.raw.has_expired(raw)
-                || self.raw.has_expired_earlier(tenant, raw);
+            let is_gone = self.raw.taken().has(raw.number) || self.raw.is_outlived(tenant, raw);
             if !numbers.contains(&raw.number) || is_gone {
                 return;
             }

@@ -12,8 +12,13 @@
 mod blocks;
 mod compact;
 mod kinds;
+mod lost;
+mod origin;
 mod outbox;
+mod pack;
+mod raw_rows;
 mod read;
+mod rebuild;
 mod removals;
 mod repair;
 mod rows;
@@ -26,17 +31,21 @@ use tallymesh_protocol::event::batch::ArchivedShardBatch;
 use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_protocol::parcel::{Parcel, Section};
 use tallymesh_protocol::retention::OwnRetention;
-use tallymesh_protocol::time::{Grain, HOUR_MS};
+use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 
-pub use kinds::own_rows_kept_ms;
+pub use lost::{LostRows, RebuiltRows};
 pub use outbox::SealedParcel;
+pub use raw_rows::{RawRows, RawRowsQuery, RawRowsScan};
+pub(crate) use raw_rows::{Said, Wanted};
 pub use read::{PinnedJourneys, RowsDamaged};
+pub use rebuild::{RebuildStopped, RowsRebuild};
 pub use repair::RowFile;
 pub use save::{JourneysManifest, JourneysSave, SavedJourneys};
 
 use crate::checksum;
 use blocks::BlockFile;
 use kinds::Kinds;
+use lost::Staged;
 use outbox::Outbox;
 use rows::Received;
 use save::{SavedKinds, SavedOutbox};
@@ -57,6 +66,27 @@ fn widen(known: &mut Option<Times>, (from_ms, to_ms): Times) {
 /// The shortest range that includes all these. `None` if there are none.
 fn span(all: impl Iterator<Item = Times>) -> Option<Times> {
     all.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
+}
+
+/// Extends a range to whole days.
+fn whole_days((from_ms, to_ms): Times) -> Times {
+    (Grain::Day.floor(from_ms), Grain::Day.floor(to_ms) + DAY_MS - 1)
+}
+
+fn overlap(one: Times, other: Times) -> bool {
+    one.0 <= other.1 && one.1 >= other.0
+}
+
+/// Joins ranges unless there is a whole day between them, and sorts them.
+fn stretches(all: impl Iterator<Item = Times>) -> Vec<Times> {
+    let mut all = Vec::from_iter(all);
+    all.sort_unstable();
+    all.dedup_by(|next, joined| {
+        let is_near = whole_days(*next).0 <= whole_days(*joined).1 + 1;
+        joined.1 = if is_near { joined.1.max(next.1) } else { joined.1 };
+        is_near
+    });
+    all
 }
 
 /// The small parts of the state. The field names are part of the snapshot format.
@@ -159,6 +189,9 @@ pub struct JourneyStore {
     saved_kinds: Option<SavedKinds>,
     saved_outbox: Option<SavedOutbox>,
     saved_compactions: u64,
+    /// The last section with a removal since this store was opened, or 0.
+    last_removal: u64,
+    staged: Staged,
     /// Tells the snapshots of this store from those of one that it has replaced.
     identity: Arc<()>,
 }
@@ -280,6 +313,13 @@ impl JourneyStore {
         self.outbox.sealed()
     }
 
+    /// The parcels that a shard lacks if it has those up to `received`, including the open one.
+    /// `None` if some of them are gone, so that it must have received more by now.
+    pub fn parcels_after(&self, received: u64) -> Option<Vec<Arc<SealedParcel>>> {
+        (self.outbox.delivered_id() <= received)
+            .then(|| self.outbox.after(received).cloned().collect())
+    }
+
     /// Drops the parcels up to `id`, because all shards have their pieces. Returns whether there
     /// was a removal among them.
     pub fn delivered(&mut self, id: u64) -> bool {
@@ -342,6 +382,7 @@ impl JourneyStore {
         for section in sections {
             let received = Received::new(head, &mut self.kinds, section, is_removal);
             head.sections += 1;
+            self.last_removal = if is_removal { head.sections } else { self.last_removal };
             head.received_ms = log_time_ms;
             head.uncompacted_rows += received.rows() as u64;
             self.received.push(Arc::new(received));
@@ -367,5 +408,17 @@ impl JourneyStore {
             received_ms,
             uncompacted_rows,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_joined_unless_a_whole_day_lies_between_them() {
+        let hours = |(from, to): Times| (from * HOUR_MS, to * HOUR_MS);
+        let all = [(120, 121), (47, 47), (0, 30), (1, 2), (48, 49), (96, 97)].map(hours);
+        assert_eq!(stretches(all.into_iter()), [(0, 49), (96, 121)].map(hours));
     }
 }

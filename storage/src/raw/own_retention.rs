@@ -15,6 +15,14 @@ use super::file_format::RawFileRef;
 use super::{OVERDUE_MS, RawStore};
 pub use earlier::ExpiredEarlier;
 
+/// The time to which exceptions in `[retention]` limit the journey rows of a name, if they do. Whoever has
+/// raw events deleted sooner than others means their rows, too. With an empty name it is the limit
+/// for the whole tenant, which no name can exceed.
+pub fn own_rows_kept_ms(own: &OwnRetention, tenant: &str, name: &str) -> Option<u64> {
+    let kept_ms = own.of(tenant, name).raw.min(own.of(tenant, "").raw);
+    (kept_ms < own.others.raw).then_some(kept_ms)
+}
+
 /// Determines which events are past their own retention at a given moment.
 #[derive(Clone, Default)]
 pub struct OwnRaw {
@@ -56,6 +64,13 @@ impl OwnRaw {
     /// Events that match the query and arrived before this time may be expired, UTC milliseconds.
     pub fn since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {
         self.current_since_ms(asked).max(self.earlier.since_ms(&asked.tenant, asked.names.as_ref()))
+    }
+
+    /// Like [`Self::since_ms`], for all tenants, without the events whose journey rows expire with
+    /// them. The others are kept for at least as long as those without an exception.
+    pub fn outlived_since_ms(&self) -> Option<i64> {
+        let gone_ms = self.times.as_ref().and_then(|own| self.gone_ms(own.others.raw));
+        gone_ms.max(self.earlier.latest_ms())
     }
 
     fn current_since_ms(&self, asked: &ShardEventsQuery) -> Option<i64> {

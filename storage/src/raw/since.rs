@@ -8,7 +8,7 @@ use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::replay::deleted::Numbers;
 
 use super::file::RawFile;
-use super::own_retention::OwnRaw;
+use super::own_retention::{OwnRaw, own_rows_kept_ms};
 use super::part::RawPart;
 use super::{RawEvent, RawStore};
 use crate::windows::{KeptFile, ScanStopped};
@@ -107,9 +107,15 @@ impl RawSince {
         self.own.is_gone(tenant, &raw.event.name, raw.received_ms)
     }
 
-    /// Like [`Self::has_expired`], for a retention that is longer by now.
-    pub(crate) fn has_expired_earlier(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
-        self.own.earlier.is_gone(tenant, &raw.event.name, raw.received_ms)
+    /// Whether an event has expired although its journey row would be kept. That includes a
+    /// retention that is longer by now.
+    pub(crate) fn is_outlived(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
+        let name = &*raw.event.name;
+        let keeps_row = |own: &Arc<_>| own_rows_kept_ms(own, tenant, name).is_none();
+        self.has_expired(raw)
+            || self.own.earlier.is_gone(tenant, name, raw.received_ms)
+            || (self.has_expired_early(tenant, raw)
+                && self.own.times.as_ref().is_some_and(keeps_row))
     }
 
     /// Passes events that are not in history files to `each`, up to `bytes_max`, but at least those

@@ -3,13 +3,18 @@
 use std::sync::Arc;
 
 use tallymesh_protocol::event::batch::people_section;
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::parcel::{Envelope, Message};
 
 use super::{AppendOutcome, ShardState};
 use crate::journeys::{
-    Backfill, Delivery, JourneyStore, Piece, PinnedJourneys, RowFile, SealedParcel, WithRows,
+    Backfill, Delivery, JourneyStore, LostRows, Piece, PinnedJourneys, RawRowsQuery, RawRowsScan,
+    RebuildStopped, RebuiltRows, RowFile, RowsRebuild, Said, SealedParcel, Wanted, WithRows,
 };
 use crate::raw::BatchToStore;
+
+/// Maximum number of parcels whose rows are sent with a border. More only wait after a fault.
+const BORDER_PARCELS_MAX: usize = 8;
 
 impl ShardState {
     /// Pins the stored rows of a tenant. `None` if the shard does not have rows of all its events.
@@ -20,6 +25,58 @@ impl ShardState {
     /// The files of journey rows in the last snapshot.
     pub fn row_files(&self) -> Vec<RowFile> {
         self.journeys.iter().flat_map(JourneyStore::files).collect()
+    }
+
+    /// Starts to rebuild rows that this replica of `shard` has lost.
+    ///
+    /// # Errors
+    /// See [`JourneyStore::rebuild`].
+    pub fn rebuild_rows(
+        &self,
+        lost: LostRows,
+        shard: ShardId,
+        shards: u16,
+    ) -> Result<RowsRebuild, RebuildStopped> {
+        let none = || RebuildStopped::Busy("no journey rows are stored".to_owned());
+        self.journeys.as_ref().ok_or_else(none)?.rebuild(lost, shard, shards)
+    }
+
+    /// See [`JourneyStore::stage_rebuilt`].
+    pub fn stage_rebuilt_rows(&self, rebuilt: &Arc<RebuiltRows>) -> bool {
+        self.journeys.as_ref().is_some_and(|journeys| journeys.stage_rebuilt(rebuilt))
+    }
+
+    /// Pins what is needed to answer a replica that rebuilds rows.
+    pub fn raw_rows(&self, asked: RawRowsQuery) -> RawRowsScan {
+        let (RawRowsQuery { generation, target, wanted }, swapped_index) =
+            (asked, self.swapped_index());
+        let busy = |why: &str| RawRowsScan::of_parcels(target, Said::Busy(why.into()), Vec::new());
+        let Some(journeys) = self.journeys.as_ref().filter(|own| own.generation() == generation)
+        else {
+            return busy("`retention.journeys` is being changed");
+        };
+        match wanted {
+            Wanted::Slice(slice) if slice.swapped_index != swapped_index => {
+                busy("events are being deleted or replayed")
+            }
+            Wanted::Slice(slice) => {
+                let pinned = self.pin_raw(&slice.events());
+                RawRowsScan::of_slice(target, slice, pinned)
+            }
+            Wanted::Border { .. } if journeys.unfilled().is_some() => {
+                busy("journey rows are still being made of raw events")
+            }
+            Wanted::Border { received } => match journeys.parcels_after(received) {
+                Some(parcels) if parcels.iter().any(|one| one.parcel().is_removal) => {
+                    busy("journey rows are being deleted")
+                }
+                Some(parcels) if parcels.len() <= BORDER_PARCELS_MAX => {
+                    let border = Said::Border { next: self.raw.next(), swapped_index };
+                    RawRowsScan::of_parcels(target, border, parcels)
+                }
+                _ => busy("journey rows are on their way between shards"),
+            },
+        }
     }
 
     /// The generation of the rows, and the oldest parcels that have to be delivered.
@@ -49,7 +106,7 @@ impl ShardState {
             numbers: from..to,
             swapped_index: self.swapped_index(),
             first_held: self.raw.first_held(),
-            kept_since_ms: self.raw_kept_since_ms().max(self.raw.expired_earlier().latest_ms()),
+            kept_since_ms: self.raw_kept_since_ms().max(self.raw.outlived_since_ms()),
             raw: self.raw_since(from),
         })
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
+use futures::FutureExt;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tallymesh_chaos_tests::fleet::nemesis::equal;
@@ -219,5 +220,73 @@ async fn a_shard_that_is_damaged_everywhere_elects_leaders_until_its_rows_are_gi
     until_audit_agrees(&fleet).await?;
     let (people, is_complete) = total(&fleet, &fleet.nodes[first], "people").await?;
     ensure!(0 < people && people < PEOPLE && !is_complete, "{people}, {is_complete}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_all_replicas_have_lost_are_rebuilt_from_the_raw_events_of_all_nodes()
+-> Result<()> {
+    const FEW: i64 = 4_000;
+    let mut options = FleetOptions { shards: 4, ..options(3)? };
+    options.settings.push("windows.lateness=100ms".to_owned());
+    let (fleet, from_ms) = (Fleet::start(options).await?, wall_ms() - 9 * DAY_MS);
+    // Each person is only counted once if the link from the device is there, too.
+    let visits = |people: std::ops::Range<i64>| {
+        Value::from_iter(people.flat_map(|n| {
+            let ms = from_ms + n % FEW * 8 * DAY_MS / FEW;
+            [None, Some(n.to_string())].map(|user| {
+                json!({"event": "view", "event_id": format!("{n} {user:?}"), "anonymous_id": format!("d{n}"),
+                    "user_id": user, "timestamp": ms, "source": (n % 50).to_string()})
+            })
+        }))
+    };
+    let rows = async |events: i64| {
+        for node in &fleet.nodes {
+            let rows = fleet.http.figure(node, "tallymesh_shard_journey_rows").await.ok();
+            (rows == Some(events as f64)).then_some(()).ok_or_else(|| format!("{rows:?}"))?;
+        }
+        Ok(())
+    };
+    post(&fleet, 0, "/v1/events", &visits(0..FEW)).await?;
+    fleet.until("the rows have arrived", PATIENCE, async || rows(2 * FEW).await).await?;
+    // A request to forget somebody has every replica write a snapshot.
+    let forgotten = fleet.http.delete(&fleet.nodes[0], "/v1/users/nobody", PATIENCE).await;
+    ensure!(matches!(forgotten, HttpOutcome::Answered(_)), "{forgotten:?}");
+    let are_written = async || {
+        let has_files = |node: &Node| node.shard_files("journeys-").is_ok_and(|all| all.len() >= 4);
+        fleet.nodes.iter().all(has_files).then_some(()).ok_or_else(String::new)
+    };
+    fleet.until("the rows are in files", PATIENCE, are_written).await?;
+    stop(&fleet).await?;
+    try_join_all(fleet.nodes.iter().map(Node::damage_journey_rows)).await?;
+    start(&fleet, &[0, 1, 2]).await?;
+    fleet.all_ready(PATIENCE).await?;
+
+    // Late events of the same days keep arriving.
+    let mut people = FEW;
+    let is_repaired = async || match repair(&fleet, 1, &[]).await {
+        Ok(said) if said.status.success() => Ok(()),
+        said => Err(format!("{said:?}")),
+    };
+    let mut repaired = std::pin::pin!(fleet.until("the rows are rebuilt", PATIENCE, is_repaired));
+    let repaired = loop {
+        post(&fleet, 0, "/v1/events", &visits(people..people + 5)).await?;
+        people += 5;
+        if let Some(repaired) = (&mut repaired).now_or_never() {
+            break repaired;
+        }
+    };
+    repaired?;
+    let logs =
+        fleet.nodes.iter().map(|node| std::fs::read_to_string(&node.log).unwrap_or_default());
+    ensure!(String::from_iter(logs).contains("were rebuilt from raw events"));
+    until_audit_agrees(&fleet).await?;
+    fleet
+        .until("all replicas have each row once", PATIENCE, async || rows(2 * people).await)
+        .await?;
+    for node in &fleet.nodes {
+        let found = total(&fleet, node, "people").await?;
+        ensure!(found == (people, true), "{found:?} of {people}");
+    }
     Ok(())
 }

@@ -5723,7 +5723,7 @@ export interface components {
         };
         /**
          * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
-         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`:
+         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows or raw events. `lost`:
          *     nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
          *     rebuild has stopped, or its files may not be given up yet; the request can be repeated.
          * @enum {string}
@@ -5733,7 +5733,7 @@ export interface components {
         RepairProgress: {
             /**
              * Format: int64
-             * @description Events whose windows have been rebuilt, of this file and of lost ones that share windows with it.
+             * @description Events whose windows or journey rows have been rebuilt, of this file and of related lost ones.
              */
             rebuilt: number;
             /** @description Why it is held up. Null if it is not. */
@@ -5754,6 +5754,19 @@ export interface components {
              *     from then on. This cannot be undone.
              */
             give_up?: boolean;
+            /**
+             * @description Do not rebuild journey rows from raw events, so that they can be given up although those
+             *     cannot be read now.
+             */
+            skip_rebuild?: boolean;
+        };
+        /** @description The result of a repair. */
+        RepairResult: {
+            /** @description The files with this outcome. Lost files that share windows or days are repaired together. */
+            files: string[];
+            outcome: components["schemas"]["RepairOutcome"];
+            /** @description Why they could not be repaired. Empty if they were. */
+            why: string;
         };
         /** @description A replay, which recomputes the windows of a metric. */
         Replay: {
@@ -20766,7 +20779,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["Repaired"];
+                    "application/json": components["schemas"]["RepairResult"];
                 };
             };
             /** @description The repair is still running after `wait_ms`: repeat the request. */

@@ -24,7 +24,7 @@ use utoipa_axum::routes;
 use super::cluster::lost_files::repair_file;
 use crate::backup::hold;
 use crate::caller::Caller;
-use crate::lake::repair::{GiveUp, RepairOutcome};
+use crate::lake::repair::{GiveUp, RepairOutcome, RepairRequest};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
@@ -487,7 +487,8 @@ async fn give_up(
     let go_on = unreadable_files::give_up(router, &by, &file).await?;
     if go_on == 0 {
         let progress = parking_lot::Mutex::default();
-        let done = repair_file(&app, &by, &file, GiveUp::RawEvents, None, &progress).await?;
+        let repair = RepairRequest { file: file.clone(), ..RepairRequest::default() };
+        let done = repair_file(&app, &by, &repair, GiveUp::RawEvents, &progress).await?;
         match done.outcome {
             RepairOutcome::GivenUp => {}
             RepairOutcome::Lost => return Err(refused(done.why).into()),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::retention::{self, FOREVER, OwnTimes, Times};
 use tallymesh_protocol::shard_settings::{JourneySettings, ShardSettings};
-use tallymesh_storage::journeys::own_rows_kept_ms;
+use tallymesh_storage::raw::own_rows_kept_ms;
 
 use crate::ConfigError;
 use crate::units::{Keep, Period};

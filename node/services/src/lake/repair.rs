@@ -55,7 +55,7 @@ pub enum GiveUp {
 }
 
 /// What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
-/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows. `lost`:
+/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows or raw events. `lost`:
 /// nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
 /// rebuild has stopped, or its files may not be given up yet; the request can be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -71,9 +71,10 @@ pub enum RepairOutcome {
 
 /// The result of a repair.
 #[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = RepairResult)]
 pub struct Repaired {
     pub outcome: RepairOutcome,
-    /// The files with this outcome. Lost files that share windows are repaired together.
+    /// The files with this outcome. Lost files that share windows or days are repaired together.
     pub files: Vec<String>,
     /// Why they could not be repaired. Empty if they were.
     pub why: String,
@@ -98,7 +99,7 @@ impl Repaired {
 /// How far a repair has got.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct RepairProgress {
-    /// Events whose windows have been rebuilt, of this file and of lost ones that share windows with it.
+    /// Events whose windows or journey rows have been rebuilt, of this file and of related lost ones.
     pub rebuilt: u64,
     /// Why it is held up. Null if it is not.
     #[schema(required)]
@@ -110,6 +111,8 @@ pub struct RepairProgress {
 pub struct RepairOrder<'a> {
     pub by: &'a Author,
     pub give_up: GiveUp,
+    /// Whether journey rows are not to be rebuilt from raw events.
+    pub skip_rebuild: bool,
     pub backups: &'a dyn BackupCopies,
     pub progress: &'a Mutex<RepairProgress>,
 }

@@ -5,7 +5,7 @@
 //! little-endian), the directory as JSON with its length before it (LEB128), and the blocks
 //! ([`Run::to_stored`]).
 //!
-//! Rows that are lost leave a placeholder, which keeps their times in the manifest.
+//! Rows that are lost leave a placeholder, which keeps their times and [`Origin`] in the manifest.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use tallymesh_journeys::Run;
 use tallymesh_protocol::parcel::{put_bytes, take_bytes};
 
-use super::rows::NumberedRun;
+use super::origin::Origin;
+use super::rows::{NumberedRun, Received};
 use super::{Times, span};
 use crate::StorageError;
 use crate::disk::load_pages;
@@ -171,12 +172,18 @@ pub(super) struct BlockFileRef {
     pub from_ms: i64,
     pub to_ms: i64,
     pub rows: u64,
+    /// `None` for a placeholder, and from older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub links: Option<u64>,
     /// Whether the rows are lost. The file is a placeholder then, except from older builds.
     #[serde(default, rename = "is_outdated", skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
     /// Whether an operator has accepted that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_given_up: bool,
+    /// Only for a placeholder. Older builds drop it, so it cannot miss one of their deletions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }
 
 impl BlockFileRef {
@@ -257,11 +264,14 @@ impl BlockFile {
         has_failed && !self.entry.is_given_up
     }
 
+    /// The blocks that could not be read, if only once.
+    pub fn failed_blocks(&self) -> impl Iterator<Item = &Arc<Block>> {
+        self.blocks.iter().flatten().filter(|block| block.has_failed.load(Ordering::Relaxed))
+    }
+
     /// The event times of the blocks that have failed, or else of the whole file.
     pub fn damaged_times(&self) -> Times {
-        let blocks = self.blocks.iter().flatten();
-        let failed = blocks.filter(|block| block.has_failed.load(Ordering::Relaxed));
-        span(failed.map(|block| block.entry.times)).unwrap_or(self.entry.times())
+        span(self.failed_blocks().map(|block| block.entry.times)).unwrap_or(self.entry.times())
     }
 
     /// Writes the placeholder for lost rows.
@@ -271,11 +281,29 @@ impl BlockFile {
     pub fn placeholder(
         (from_ms, to_ms): Times,
         is_given_up: bool,
+        origin: Option<Origin>,
         files: &mut dyn ImmutableFiles,
     ) -> Result<Self, StorageError> {
-        let file = files.write("journeys", PLACEHOLDER)?;
-        let entry = BlockFileRef { file, from_ms, to_ms, rows: 0, is_lost: true, is_given_up };
+        let (file, rows, links) = (files.write("journeys", PLACEHOLDER)?, 0, None);
+        let entry =
+            BlockFileRef { file, from_ms, to_ms, rows, links, is_lost: true, is_given_up, origin };
         Ok(Self::unreadable(entry))
+    }
+
+    /// Returns this placeholder with the removals among `received` noted in its origin, which
+    /// takes its hashes from `room` or ends. `None` if that changes nothing.
+    pub fn after(&self, received: &[Arc<Received>], room: &mut usize) -> Option<Self> {
+        let mut removals = received.iter().filter(|one| one.is_removal);
+        let origin = removals.try_fold(self.entry.origin.clone()?, |origin, removal| {
+            origin.after(removal, self.entry.times())
+        });
+        let origin = origin.filter(|origin| origin.erased() <= *room);
+        *room -= origin.as_ref().map_or(0, Origin::erased);
+        (origin != self.entry.origin).then(|| Self {
+            entry: BlockFileRef { origin, ..self.entry.clone() },
+            blocks: None,
+            marks: self.marks.clone(),
+        })
     }
 
     /// # Errors
@@ -294,8 +322,10 @@ impl BlockFile {
             from_ms: entries.iter().map(|entry| entry.times.0).min().unwrap_or(i64::MAX),
             to_ms: entries.iter().map(|entry| entry.times.1).max().unwrap_or(i64::MIN),
             rows: entries.iter().map(|entry| entry.rows).sum(),
+            links: Some(entries.iter().map(|entry| entry.links).sum()),
             is_lost: false,
             is_given_up: false,
+            origin: None,
         };
         // The snapshot must not replace rows that can be read by a file that cannot.
         let content = files.map(&entry.file, &[(0, entry.file.bytes)])?;
@@ -309,7 +339,7 @@ impl BlockFile {
     }
 }
 
-fn blocks_in(file: &Bytes, marks: &Arc<Marks>) -> Option<Vec<Arc<Block>>> {
+pub(super) fn blocks_in(file: &Bytes, marks: &Arc<Marks>) -> Option<Vec<Arc<Block>>> {
     // This covers the length of the directory, too.
     load_pages(file.get(..BEGINNING.len() + 16)?).ok()?;
     let (crc32, mut rest) = file.strip_prefix(BEGINNING)?.split_first_chunk()?;

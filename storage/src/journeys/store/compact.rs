@@ -5,26 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use hashbrown::{HashMap, HashSet};
-use tallymesh_journeys::{CountedLink, RunBuilder};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
 use super::blocks::{Block, BlockFile, Period};
 use super::kinds::{Table, Tables};
+use super::origin::ERASED_MAX;
+use super::pack::{Days, Packer, SHARED_DAYS};
 use super::removals::{Removals, Sieve};
-use super::rows::{Received, Sink, pour};
-use super::{Times, span};
+use super::rows::{Received, pour};
 use crate::StorageError;
 use crate::disk::MAPPED_BYTES_ABOVE;
 use crate::files::ImmutableFiles;
 
-/// A day with this many rows gets blocks of its own. Others share them, so that a small site does
-/// not have a block for each day. The sizes below count links as rows.
-const DAY_ROWS_MIN: usize = if cfg!(test) { 16 } else { 1 << 12 };
-/// Number of days that share a block. They span less than the 49 days within which the times of
-/// links are exact.
-const SHARED_DAYS: i64 = 32;
-/// This many blocks of about the same size are merged, so a row is rewritten only a few times.
+/// This many blocks of about the same size are merged, so a row is rewritten only a few times. The
+/// sizes below count links as rows.
 const MERGED_AT_ONCE: usize = 8;
 /// A block with this many rows is not merged any further.
 const FULL_ROWS: u64 = 1 << 19;
@@ -35,54 +29,9 @@ const SNAPSHOT_ROWS_MAX: u64 = 1 << 23;
 /// When no more rows are expected for a period, its blocks become one, unless the largest is more
 /// than this many times as large as the others together.
 const SETTLED_RATIO_MAX: u64 = 4;
-/// A file is written once its blocks have this many bytes.
-const FILE_BYTES: u64 = 4 << 20;
 /// Small files may be held in memory. They are joined when there are more than this many, or when
 /// together they are large enough to be mapped twice over.
 const SMALL_FILES_MAX: usize = 8;
-
-/// Sorts rows by day.
-#[derive(Default)]
-struct Days {
-    all: BTreeMap<i64, RunBuilder>,
-    /// The day of the last row, which is not in `all` meanwhile.
-    current: Option<(i64, RunBuilder)>,
-}
-
-impl Days {
-    #[inline]
-    fn of(&mut self, time_ms: i64) -> &mut RunBuilder {
-        let day = time_ms.div_euclid(DAY_MS);
-        self.all.extend(self.current.take_if(|(current, _)| *current != day));
-        &mut self.current.get_or_insert_with(|| (day, self.all.remove(&day).unwrap_or_default())).1
-    }
-
-    fn into_blocks(mut self, tenant: &str) -> Vec<Arc<Block>> {
-        self.all.extend(self.current);
-        let mut periods = BTreeMap::<Period, RunBuilder>::new();
-        for (day, rows) in self.all {
-            if rows.len() >= DAY_ROWS_MIN {
-                periods.insert(Period::Day(day), rows);
-            } else {
-                periods.entry(Period::Days(day.div_euclid(SHARED_DAYS))).or_default().append(rows);
-            }
-        }
-        let block = |(period, rows): (_, RunBuilder)| Block::new(tenant, period, rows.build());
-        periods.into_iter().map(block).map(Arc::new).collect()
-    }
-}
-
-impl Sink for Days {
-    #[inline]
-    fn row(&mut self, person: u64, is_unnamed: bool, time_ms: i64, kind: u32) {
-        self.of(time_ms).push(person, is_unnamed, time_ms, kind);
-    }
-
-    #[inline]
-    fn link(&mut self, link: CountedLink) {
-        self.of(link.first_ms).count_link(link);
-    }
-}
 
 /// What a snapshot starts from.
 pub(super) struct Compaction<'a> {
@@ -100,77 +49,13 @@ pub(super) struct Compaction<'a> {
 /// A block of the last snapshot, and its file.
 type OldBlock<'a> = (&'a Arc<Block>, &'a BlockFile);
 
-/// Collects blocks and writes them in files.
-struct Packer<'a> {
-    files: &'a mut dyn ImmutableFiles,
-    waiting: Vec<Arc<Block>>,
-    written: Vec<Arc<BlockFile>>,
-    /// The blocks of old files that are no longer needed.
-    dropped: HashSet<*const Block>,
-    /// The blocks that cannot be read, and of which rows may have been deleted.
-    outdated: HashSet<*const Block>,
-    /// The same for whole files.
-    outdated_files: HashSet<*const BlockFile>,
-    /// Whether the old files that were verified are intact.
-    verified: HashMap<*const BlockFile, bool>,
-}
-
-impl Packer<'_> {
-    fn add(&mut self, blocks: impl IntoIterator<Item = Arc<Block>>) -> Result<(), StorageError> {
-        for block in blocks {
-            self.waiting.push(block);
-            if self.waiting.iter().map(|block| block.entry.bytes).sum::<u64>() >= FILE_BYTES {
-                self.flush()?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Verifies an old file, once for all its blocks.
-    fn is_intact(&mut self, file: &BlockFile) -> bool {
-        *self.verified.entry(std::ptr::from_ref(file)).or_insert_with(|| file.is_intact())
-    }
-
-    /// Continues without a file. Its blocks that are still needed move to new files, and those that
-    /// cannot be read leave a placeholder.
-    fn replace(&mut self, file: &BlockFile, is_given_up: bool) -> Result<(), StorageError> {
-        let is_needed = |block: &&Arc<Block>| !self.dropped.contains(&Arc::as_ptr(block));
-        let (intact, lost): (Vec<_>, Vec<_>) =
-            file.blocks.iter().flatten().filter(is_needed).cloned().partition(|block| {
-                !self.outdated.contains(&Arc::as_ptr(block)) && block.is_intact()
-            });
-        let whole: Option<Times> = file.blocks.is_none().then(|| file.entry.times());
-        if let Some(times) = whole.or(span(lost.iter().map(|block| block.entry.times))) {
-            let placeholder = BlockFile::placeholder(times, is_given_up, self.files)?;
-            self.written.push(Arc::new(placeholder));
-        }
-        self.add(intact)
-    }
-
-    fn flush(&mut self) -> Result<(), StorageError> {
-        if !self.waiting.is_empty() {
-            let blocks = std::mem::take(&mut self.waiting);
-            self.written.push(Arc::new(BlockFile::write(&blocks, self.files)?));
-        }
-        Ok(())
-    }
-}
-
 impl Compaction<'_> {
     /// Returns the files of the new snapshot.
     ///
     /// # Errors
     /// I/O errors.
     pub fn run(&self, files: &mut dyn ImmutableFiles) -> Result<Vec<Arc<BlockFile>>, StorageError> {
-        let mut packer = Packer {
-            files,
-            waiting: Vec::new(),
-            written: Vec::new(),
-            dropped: HashSet::new(),
-            outdated: HashSet::new(),
-            outdated_files: HashSet::new(),
-            verified: HashMap::new(),
-        };
+        let mut packer = Packer::new(files);
         let mut by_tenant = BTreeMap::<&str, Vec<OldBlock<'_>>>::new();
         for file in self.files {
             for block in file.blocks.iter().flatten() {
@@ -204,9 +89,10 @@ impl Compaction<'_> {
                 kept.push(file.clone());
             }
         }
-        packer.flush()?;
-        kept.append(&mut packer.written);
-        Ok(kept)
+        let mut room = ERASED_MAX;
+        let up_to_date =
+            |file: Arc<BlockFile>| file.after(self.received, &mut room).map_or(file, Arc::new);
+        Ok(kept.into_iter().chain(packer.finish()?).map(up_to_date).collect())
     }
 
     fn of_tenant(
@@ -333,11 +219,12 @@ fn choose(sizes: &[u64], is_settled: bool) -> std::ops::Range<usize> {
 mod tests {
     use std::os::unix::fs::FileExt;
 
+    use tallymesh_journeys::RunBuilder;
     use tallymesh_protocol::key::{MetricKind, encode_key};
     use tallymesh_protocol::parcel::Section;
 
-    use super::super::Head;
     use super::super::kinds::Kinds;
+    use super::super::{Head, Times};
     use super::*;
     use crate::disk::RealDisk;
     use crate::files::ShardFiles;

@@ -13,6 +13,8 @@ use tallymesh_protocol::query::journeys::KindSaid;
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::time::Grain;
 
+use crate::raw::own_rows_kept_ms;
+
 /// Maximum number of kinds of a tenant, and maximum size of the keys of all tenants in bytes. An
 /// eighth more is reserved for kinds that are only a name.
 const KINDS_MAX: usize = if cfg!(test) { 64 } else { 100_000 };
@@ -50,20 +52,19 @@ impl PartialEq for Table {
     }
 }
 
+impl Kind {
+    /// Whether the shard has ever given it to a row of this day or a later one.
+    pub fn reaches(&self, time_ms: i64) -> bool {
+        Grain::Day.floor(time_ms) <= self.newest_ms
+    }
+}
+
 impl Table {
     pub fn said(&self) -> &[KindSaid] {
         let said = |kind: &Kind| KeyView::parse(&kind.key).map(|key| KindSaid::of_key(&key));
         self.said
             .get_or_init(|| self.all.iter().map(|kind| said(kind).unwrap_or_default()).collect())
     }
-}
-
-/// The time to which exceptions in `[retention]` limit the rows of a name, if they do. Whoever has
-/// raw events deleted sooner than others means their rows, too. With an empty name it is the limit
-/// for the whole tenant, which no name can exceed.
-pub fn own_rows_kept_ms(own: &OwnRetention, tenant: &str, name: &str) -> Option<u64> {
-    let kept_ms = own.of(tenant, name).raw.min(own.of(tenant, "").raw);
-    (kept_ms < own.others.raw).then_some(kept_ms)
 }
 
 /// The event time before which rows are deleted because of [`own_rows_kept_ms`].

@@ -96,6 +96,11 @@ impl Outbox {
         self.sealed.iter().chain([&self.open])
     }
 
+    /// The sealed parcels after `id`, and the open one.
+    pub fn after(&self, id: u64) -> impl Iterator<Item = &Arc<SealedParcel>> {
+        self.sealed.iter().filter(move |sealed| sealed.id > id).chain([&self.open])
+    }
+
     pub fn opened_ms(&self) -> Option<i64> {
         (!self.open.parcel.is_empty()).then_some(self.opened_ms)
     }

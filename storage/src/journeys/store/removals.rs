@@ -16,9 +16,9 @@ use super::rows::{Received, Sink, one_report};
 use super::{Times, widen};
 
 /// The id, the user and the day of a link.
-type LinkKey = (u64, u64, i64);
+pub(super) type LinkKey = (u64, u64, i64);
 
-fn key_of(link: &CountedLink) -> LinkKey {
+pub(super) fn key_of(link: &CountedLink) -> LinkKey {
     (link.id, link.user, link.first_ms.div_euclid(DAY_MS))
 }
 

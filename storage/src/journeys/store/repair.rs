@@ -13,7 +13,7 @@ use crate::files::{FileRef, ImmutableFiles, ShardFiles};
 
 /// A file of rows, to be verified or repaired without the shard's lock.
 #[derive(Clone)]
-pub struct RowFile(Arc<BlockFile>);
+pub struct RowFile(pub(super) Arc<BlockFile>);
 
 impl JourneyStore {
     /// The files of the last snapshot.
@@ -32,10 +32,21 @@ impl RowFile {
         self.0.damaged_times()
     }
 
-    /// Whether it stands for rows that are gone, and that nobody has given up. No copy brings them
-    /// back, because it may have rows that were deleted since.
-    pub fn is_beyond_repair(&self) -> bool {
+    /// The number of rows that were found damaged. `None` for a placeholder, which does not know.
+    pub fn damaged_rows(&self) -> Option<u64> {
+        let entry = &self.0.entry;
+        let of_blocks = self.0.failed_blocks().map(|block| block.entry.rows).reduce(|a, b| a + b);
+        (!entry.is_lost).then(|| of_blocks.unwrap_or(entry.rows))
+    }
+
+    /// Whether it stands for rows that are gone, and that nobody has given up.
+    pub fn is_lost(&self) -> bool {
         self.0.entry.is_lost && !self.0.entry.is_given_up
+    }
+
+    /// The file that had those rows, if they can still be taken from a copy of it.
+    pub fn origin(&self) -> Option<&FileRef> {
+        self.0.entry.origin.as_ref().map(|origin| &origin.file)
     }
 
     /// Verifies the file, both as it was opened and as it is in `dir` now.

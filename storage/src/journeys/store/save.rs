@@ -10,6 +10,7 @@ use tallymesh_protocol::hash::key_hash;
 use super::blocks::{BlockFile, BlockFileRef};
 use super::compact::Compaction;
 use super::kinds::{self, Kinds, Tables};
+use super::lost::Staged;
 use super::outbox::Outbox;
 use super::rows::Received;
 use super::{Head, JourneyStore};
@@ -68,6 +69,8 @@ pub struct JourneysSave {
     saved_kinds: Option<SavedKinds>,
     saved_outbox: Option<SavedOutbox>,
     saved_compactions: u64,
+    last_removal: u64,
+    staged: Staged,
     identity: Arc<()>,
 }
 
@@ -93,6 +96,8 @@ impl JourneyStore {
             saved_kinds: self.saved_kinds.clone(),
             saved_outbox: self.saved_outbox.clone(),
             saved_compactions: self.saved_compactions,
+            last_removal: self.last_removal,
+            staged: self.staged.clone(),
             identity: self.identity.clone(),
         }
     }
@@ -126,15 +131,13 @@ impl JourneyStore {
             head: head.clone(),
             outbox: waiting.ok_or_else(|| damaged(outbox))?,
             kinds: Kinds::new(tables.clone()),
-            received: Vec::new(),
             files: blocks
                 .iter()
                 .map(|entry| BlockFile::open(entry.clone(), files).map(Arc::new))
                 .collect::<Result<_, _>>()?,
             saved_kinds: Some(SavedKinds(tables, kinds.clone())),
-            saved_outbox: None,
             saved_compactions: head.compactions,
-            identity: Arc::default(),
+            ..Self::default()
         })
     }
 }
@@ -170,6 +173,7 @@ impl JourneysSave {
     /// # Errors
     /// I/O errors.
     pub fn write(mut self, files: &mut dyn ImmutableFiles) -> Result<SavedJourneys, StorageError> {
+        self.staged.swap_in(&mut self.files, self.last_removal, files)?;
         for file in &mut self.files {
             if let Some(open) = file.reopen(files)? {
                 open.blocks.iter().flatten().for_each(|block| block.pass_over());

@@ -8,6 +8,8 @@ mod golden;
 mod links;
 mod obstacles;
 mod oracle;
+mod rebuild;
+mod restore;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -418,7 +420,7 @@ impl World {
     }
 
     /// Lets everything come to an end. Then all rows must be where they belong.
-    fn settle(&mut self) {
+    fn calm_down(&mut self) {
         if self.agreed.is_none() {
             self.switch(true);
         }
@@ -430,6 +432,11 @@ impl World {
         }
         self.fleet.backfill_all();
         self.fleet.deliver_all();
+        self.couriers.fill(Courier::default());
+    }
+
+    fn settle(&mut self) {
+        self.calm_down();
         for shard in 0..SHARDS {
             self.fleet.copy(shard, 1).save();
             self.fleet.copy(shard, 1).restart();
@@ -445,13 +452,16 @@ fn is_digit(one: char) -> bool {
     one.is_ascii_digit()
 }
 
-fn simulate(seeds: std::ops::Range<u64>) {
+/// Runs `also` before each query. Returns how often each interesting situation came up.
+fn simulate(also: fn(&mut World)) -> BTreeMap<&'static str, u32> {
+    let seeds = std::env::var("TALLYMESH_JOURNEY_SEEDS").ok().and_then(|text| text.parse().ok());
     let mut seen = BTreeMap::<&str, u32>::new();
-    for seed in seeds {
+    for seed in 0..seeds.unwrap_or(8) {
         println!("seed {seed}");
         let mut world = World::new(seed);
         for _ in 0..30 {
             (0..16).for_each(|_| world.step());
+            also(&mut world);
             world.check_something();
             world.fleet.assert_replicas_agree();
         }
@@ -459,14 +469,14 @@ fn simulate(seeds: std::ops::Range<u64>) {
         world.seen.into_iter().for_each(|(what, times)| *seen.entry(what).or_default() += times);
     }
     println!("{seen:?}");
-    for what in ["exact", "within bounds", "stale", "backfill", "deletion", "erasure"] {
-        assert!(seen.get(what) > Some(&2), "too little of {what}: {seen:?}");
-    }
+    seen
 }
 
 /// Set `TALLYMESH_JOURNEY_SEEDS` to run more of them.
 #[test]
 fn every_row_is_found_once_whatever_happens() {
-    let seeds = std::env::var("TALLYMESH_JOURNEY_SEEDS").ok().and_then(|text| text.parse().ok());
-    simulate(0..seeds.unwrap_or(8));
+    let seen = simulate(|_| {});
+    for what in ["exact", "within bounds", "stale", "backfill", "deletion", "erasure"] {
+        assert!(seen.get(what) > Some(&2), "too little of {what}: {seen:?}");
+    }
 }

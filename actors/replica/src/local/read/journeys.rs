@@ -2,6 +2,7 @@
 //! module makes them of the raw events of the shards that this node leads; `stored` reads those
 //! that shards store.
 
+mod raw_rows;
 pub mod row_cache;
 mod scans;
 mod stored;

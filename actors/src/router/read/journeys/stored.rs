@@ -13,6 +13,7 @@ use tallymesh_protocol::query::journeys::{ShardRowsQuery, StoredAnswers, StoredR
 use tallymesh_protocol::query::request::Partial;
 use tallymesh_replica::local::read::journeys::row_cache::{LINKS, STORED};
 use tallymesh_replica::local::{timed_out, unavailable};
+use tallymesh_storage::journeys::{RawRows, RawRowsQuery};
 use tokio::time::Instant;
 
 use super::{leader_wait, unreadable};
@@ -21,6 +22,9 @@ use crate::router::scatter::{Leader, retry_until_led};
 
 /// Maximum wait for a follower on this node to catch up. After that the leader is asked.
 const FOLLOWER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Time limit for a slice of raw events, and maximum wait for their shard to get a leader.
+const SLICE_TIME_MAX: Duration = Duration::from_secs(60);
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl ShardRouter {
     /// Gathers the stored rows of every shard. They include every write that was acknowledged
@@ -47,6 +51,27 @@ impl ShardRouter {
         let again = join_all(stale.iter().copied().map(ask)).await;
         stale.into_iter().zip(again).for_each(|(shard, again)| answers.refresh(shard, again));
         answers.are_usable().then_some(answers)
+    }
+
+    /// Asks the leader of a shard for what it takes to rebuild lost rows.
+    ///
+    /// # Errors
+    /// The shard does not answer, or cannot read its raw events.
+    pub async fn raw_rows(&self, shard: ShardId, asked: RawRowsQuery) -> Result<RawRows, Problem> {
+        let ask = || async {
+            let Leader::There(cluster, member) = self.leader(shard)? else {
+                let until = Instant::now() + SLICE_TIME_MAX;
+                return self.local().raw_rows(self, shard, asked.clone(), until).await;
+            };
+            let ask = Ask::RawRows { shard: shard.0, asked: Box::new(asked.clone()) };
+            let answer = cluster.ask(member, ask, SLICE_TIME_MAX).await.map_err(|detail| {
+                let is_old = detail.contains("unknown variant");
+                let why = if is_old { "it runs an older version; upgrade it" } else { &detail };
+                unavailable(format!("the node that leads shard {shard} does not answer: {why}"))
+            })?;
+            RawRows::decode(&answer).ok_or_else(|| unreadable(shard))?
+        };
+        retry_until_led(Instant::now() + LEADER_WAIT_MAX, ask).await
     }
 
     async fn stored_rows_in(

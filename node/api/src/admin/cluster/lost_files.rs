@@ -67,12 +67,11 @@ pub async fn repair(
     let wait = wait_time(&uri)?;
     let request: RepairRequest = json_body(body).await?;
     let start = |progress: Arc<Mutex<RepairProgress>>| {
-        let (app, by) = (app.clone(), caller.author());
-        let RepairRequest { file, give_up, backup } = request.clone();
-        let give_up = if give_up { GiveUp::Anything } else { GiveUp::Nothing };
+        let (app, by, request) = (app.clone(), caller.author(), request.clone());
+        let give_up = if request.give_up { GiveUp::Anything } else { GiveUp::Nothing };
         async move {
             app.router.prepare_change().await?;
-            repair_file(&app, &by, &file, give_up, backup.as_deref(), &progress).await
+            repair_file(&app, &by, &request, give_up, &progress).await
         }
     };
     Ok(match app.tables.history().repair_jobs().follow(&request, wait, start).await? {
@@ -94,13 +93,13 @@ fn wait_time(uri: &Uri) -> Result<Duration, Problem> {
 pub async fn repair_file(
     app: &App,
     by: &Author,
-    file: &str,
+    request: &RepairRequest,
     give_up: GiveUp,
-    backup: Option<&str>,
     progress: &Mutex<RepairProgress>,
 ) -> Result<Repaired, Problem> {
-    let backups = app.backups.copies(backup)?;
-    let order = RepairOrder { by, give_up, backups: &backups, progress };
+    let (file, skip_rebuild) = (&request.file, request.skip_rebuild);
+    let backups = app.backups.copies(request.backup.as_deref())?;
+    let order = RepairOrder { by, give_up, skip_rebuild, backups: &backups, progress };
     Box::pin(app.tables.history().repair(&app.router, file, order)).await?.ok_or_else(|| {
         let shown: String = file.chars().take(200).collect();
         let detail = format!(

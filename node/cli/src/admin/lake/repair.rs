@@ -16,8 +16,8 @@ use crate::output::{Format, OutputArgs, Table, confirm, grouped, print_json, pri
 
 const EXAMPLES: &str = "\
 A file is put back if a node or a backup still has a copy of it. Otherwise hours are rebuilt from
-minutes, and days from hours. Minutes and raw events then need an older version of the object.
-Damaged journey rows are listed too; funnels read raw events instead, as long as those are kept.
+minutes, days from hours, and journey rows from raw events, as long as those are kept. Minutes and
+raw events then need an older version of the object.
 Run `tallymesh audit` first to find objects that are damaged rather than missing.
 
 Exits with 1 if files are still lost, or could not be checked.
@@ -66,6 +66,9 @@ pub struct RepairArgs {
     /// Do not look in backups, and give files up even if one may have them
     #[arg(long, conflicts_with_all = ["backup", "dry_run"])]
     no_backup: bool,
+    /// Give journey rows up without rebuilding them, if raw events cannot be read
+    #[arg(long, requires = "give_up")]
+    no_rebuild: bool,
     /// Do not ask for confirmation
     #[arg(long, short = 'y', requires = "give_up")]
     yes: bool,
@@ -175,6 +178,9 @@ struct Means<'a> {
     /// Older nodes refuse this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<&'a str>,
+    /// Likewise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    skip_rebuild: bool,
 }
 
 /// The nodes that are up.
@@ -192,8 +198,9 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
     }
     let lost = |files: &[File]| files.iter().filter(|file| file.outcome == LOST).count();
     let backup = args.no_backup.then_some("").or(args.backup.as_deref());
+    let means = Means { give_up: false, backup, skip_rebuild: args.no_rebuild };
     if !args.dry_run {
-        fleet.repair(&mut files, Means { give_up: false, backup }).await;
+        fleet.repair(&mut files, means).await;
     }
     if args.give_up && lost(&files) > 0 {
         if !args.yes {
@@ -202,7 +209,7 @@ pub async fn run(args: RepairArgs) -> Result<(), CliError> {
                 "Lost files will be given up for good: putting them back will have no effect.",
             )?;
         }
-        fleet.repair(&mut files, Means { give_up: true, backup }).await;
+        fleet.repair(&mut files, Means { give_up: true, ..means }).await;
     }
     print(&files, args.output.format)?;
     let unrepaired = files.iter().any(|file| [LOST, FAILED].contains(&file.outcome.as_str()));

@@ -38,6 +38,10 @@ pub struct RepairRequest {
     /// `backup.url`, or else the directory of the last backup. While they cannot be read, nothing
     /// is given up.
     pub backup: Option<String>,
+    /// Do not rebuild journey rows from raw events, so that they can be given up although those
+    /// cannot be read now.
+    #[serde(default)]
+    pub skip_rebuild: bool,
 }
 
 /// What a request has seen of a repair.

@@ -122,7 +122,7 @@ impl Search<'_> {
             self.found.data.extend(rows.iter().map(|broken| MissingFile {
                 file: own_file(shard, &broken.file().name),
                 shard: shard.0,
-                events: None,
+                events: broken.damaged_rows(),
                 grain: None,
                 from: Some(rfc3339(broken.damaged_times().0)),
                 to: Some(rfc3339(broken.damaged_times().1.saturating_add(1))),

@@ -65,7 +65,8 @@ impl Node {
         backups: &dyn BackupCopies,
     ) -> Result<Option<Repaired>, Problem> {
         let progress = &Mutex::default();
-        let order = RepairOrder { by: &Author::default(), give_up, backups, progress };
+        let order =
+            RepairOrder { by: &Author::default(), give_up, skip_rebuild: false, backups, progress };
         Box::pin(self.history.repair(&self.router, path, order)).await
     }
 
@@ -368,7 +369,13 @@ async fn a_rebuild_waits_for_a_file_that_fails_and_names_all_its_files_if_that_l
 
     let progress = &Mutex::<RepairProgress>::default();
     let events: u64 = before.iter().map(|(_, events)| events).sum();
-    let order = RepairOrder { by: &Author::default(), give_up: GiveUp::Nothing, backups, progress };
+    let order = RepairOrder {
+        by: &Author::default(),
+        give_up: GiveUp::Nothing,
+        skip_rebuild: false,
+        backups,
+        progress,
+    };
     let (done, ()) =
         tokio::join!(Box::pin(node.history.repair(&node.router, first, order)), async {
             until("it waits", async || progress.lock().waits_because.is_some()).await;

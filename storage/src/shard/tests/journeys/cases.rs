@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tallymesh_protocol::command::encode_history;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::parcel::{Envelope, Message};
+use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::shard_settings::{JourneySettings, ShardSettings};
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
@@ -374,6 +375,18 @@ fn rows_that_begin_after_an_exception_was_removed_say_what_they_lack() {
     fleet.keep_short(0, "beat", DAY_MS);
     fleet.wait(2 * DAY_MS);
     fleet.keep_short(0, "beat", 0);
+    fleet.configure(0, &settings(ON));
+    fleet.backfill_all();
+    fleet.deliver_all();
+    assert_eq!((stored(&fleet), fleet.find(&all()).since_ms), (1, Some(BASE_MS + DAY_MS)));
+}
+
+#[test]
+fn rows_that_begin_while_one_name_is_kept_for_longer_say_that_they_lack_the_others() {
+    let mut fleet = Fleet::new(1, &settings(None));
+    fleet.send(&[view(1, 0, "user1"), Happened { name: "buy", ..view(2, 1, "user1") }]);
+    fleet.keep(0, Some(("buy", FOREVER)), DAY_MS as u64);
+    fleet.wait(2 * DAY_MS);
     fleet.configure(0, &settings(ON));
     fleet.backfill_all();
     fleet.deliver_all();

@@ -13,7 +13,7 @@ use crate::journeys::RowsDamaged;
 use crate::shard::tests::model::BASE_MS;
 
 /// The number of rows that the first replica has from a time on. An error if it lacks some.
-fn rows_from(fleet: &Fleet, from_ms: i64) -> Result<usize, usize> {
+pub fn rows_from(fleet: &Fleet, from_ms: i64) -> Result<usize, usize> {
     let ask = Ask { from_ms, ..all() };
     let pinned = fleet.state(0).pin_journeys("default").expect("all rows are made");
     let count = |rows, is_cut| {
@@ -51,7 +51,7 @@ fn damaged_rows_are_missing_only_from_the_queries_that_need_them() {
 
 /// A shard that has restarted with a flipped bit in its only file. That has two blocks, of which
 /// the last byte belongs to the later one. Also returns the file as it was.
-fn with_damaged_file(is_in_block: bool) -> (Fleet, PathBuf, Vec<u8>) {
+pub fn with_damaged_file(is_in_block: bool) -> (Fleet, PathBuf, Vec<u8>) {
     let mut fleet = Fleet::new(1, &settings(ON));
     fleet.send(&views(1..21, -30, "user1"));
     fleet.send(&views(21..46, -1, "user2"));
@@ -64,11 +64,11 @@ fn with_damaged_file(is_in_block: bool) -> (Fleet, PathBuf, Vec<u8>) {
     (fleet, path, bytes)
 }
 
-fn is_reported(fleet: &Fleet) -> bool {
+pub fn is_reported(fleet: &Fleet) -> bool {
     fleet.state(0).stats().journeys.is_some_and(|stats| stats.damaged.is_some())
 }
 
-fn save_anew(fleet: &mut Fleet) {
+pub fn save_anew(fleet: &mut Fleet) {
     fleet.tell(0, Message::Compact);
     fleet.save();
 }
@@ -88,7 +88,7 @@ fn an_erasure_deletes_a_damaged_file_and_keeps_the_blocks_that_can_be_read() {
         save_anew(&mut fleet);
         assert_eq!(files(&mut fleet, "journeys"), rewritten);
         assert_eq!((rows_from(&fleet, 0), is_reported(&fleet)), (Err(left), true));
-        assert!(fleet.state(0).row_files().iter().any(|file| file.is_beyond_repair()));
+        assert!(fleet.state(0).row_files().iter().any(|file| file.is_lost()));
     }
 }
 

@@ -157,6 +157,10 @@ impl Fleet {
         fleet
     }
 
+    pub fn shards(&self) -> u16 {
+        self.shards.len() as u16
+    }
+
     pub fn state(&self, shard: usize) -> &ShardState {
         &self.shards[shard][0].state
     }
@@ -193,10 +197,15 @@ impl Fleet {
 
     /// Gives a name a retention of its own. With a time of 0, no name has one.
     pub fn keep_short(&mut self, shard: usize, name: &str, kept_ms: i64) {
-        let times = OwnTimes { raw: Some(kept_ms as u64), ..OwnTimes::default() };
+        self.keep(shard, (kept_ms > 0).then_some((name, kept_ms as u64)), FOREVER);
+    }
+
+    /// Sets how long raw events are kept: those of one name, and all others.
+    pub fn keep(&mut self, shard: usize, name: Option<(&str, u64)>, others_ms: u64) {
+        let times = |kept_ms| OwnTimes { raw: Some(kept_ms), ..OwnTimes::default() };
         let own = OwnRetention {
-            others: Times { minute: FOREVER, hour: FOREVER, day: FOREVER, raw: FOREVER },
-            metrics: (kept_ms > 0).then(|| (name.to_owned(), times)).into_iter().collect(),
+            others: Times { minute: FOREVER, hour: FOREVER, day: FOREVER, raw: others_ms },
+            metrics: name.map(|(name, ms)| (name.to_owned(), times(ms))).into_iter().collect(),
             ..OwnRetention::default()
         };
         if let Some(entry) = self.state(shard).keeping_raw(&own) {
@@ -217,7 +226,7 @@ impl Fleet {
             retention_day_ms: None,
             dedup_horizon_ms: DAY_MS,
         };
-        let (shards, tenant) = (self.shards.len() as u16, Tenant::new(first.tenant));
+        let (shards, tenant) = (self.shards(), Tenant::new(first.tenant));
         let (definitions, ids) = (self.definitions.clone(), GeneratedIds::Random(1));
         let mut encoder = BatchEncoder::new(shards, tenant, definitions, keys(), times, ids)
             .keeping_raw(true)
