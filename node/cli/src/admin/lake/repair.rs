@@ -422,6 +422,9 @@ impl Fleet {
                 return done;
             }
             GONE.to_owned()
+        } else if let CliError::Refused(problem) = &error {
+            // Its title is that of the status, which is the same for a full disk and a lost node.
+            problem.detail.clone()
         } else {
             first_line(&error)
         };
