@@ -149,9 +149,10 @@ async fn rows_that_an_erasure_has_dropped_are_rebuilt_once_the_store_is_back() {
     forget(&node, &path).await;
     node.restart_with(|_| {}).await;
 
+    let file = node.get("/v1/lake/lost").await.body["data"][0]["file"].take();
     std::fs::rename(&store, &away).expect("moves");
-    let (code, said) = repair(&node, &["--give-up", "--yes"]).await;
-    assert!(code == 1 && warns(&node).await, "{said}");
+    let answer = node.post_json("/v1/lake/repair", &json!({"file": file, "give_up": true})).await;
+    assert!(answer.body["outcome"] == "failed" && warns(&node).await, "{answer:?}");
     let _ = std::fs::remove_dir_all(&store);
     std::fs::rename(&away, &store).expect("moves");
     // The deletion may still be rewriting raw events.

@@ -100,7 +100,7 @@ impl Repair<'_> {
                 return Ok(self.outcome_of(RepairOutcome::Rebuilt, &name, Some(rebuilt), ""));
             }
             Err(NotRebuilt::Never(why)) => format!("these journey rows are not rebuilt: {why}"),
-            Err(NotRebuilt::NotNow(why)) => format!(
+            Err(NotRebuilt::Busy(why) | NotRebuilt::Failed(why)) => format!(
                 "these journey rows cannot be rebuilt now: {why}. To do without them, use \
                  `--give-up --no-rebuild`"
             ),
@@ -115,7 +115,7 @@ impl Repair<'_> {
                  up and intact"
             )));
         }
-        if let Err(NotRebuilt::NotNow(_)) = rebuilt {
+        if let Err(NotRebuilt::Busy(_) | NotRebuilt::Failed(_)) = rebuilt {
             return Ok(RepairOutcome::Failed.of(&name, &why));
         }
         let is_alone = other_replicas(router, shard).is_empty();

@@ -238,8 +238,8 @@ fn rows_that_an_erasure_has_dropped_come_back_without_the_erased_person() {
 fn rebuilt_rows_are_not_used_after_a_deletion_or_once_their_repair_has_ended() {
     for is_deleted in [true, false] {
         let (mut fleet, ..) = with_damaged_file(false);
-        // A placeholder stays the same file, whatever is deleted.
-        fleet.delete(&erasure("user7"));
+        // This leaves a placeholder without an origin, which stays the same whatever is deleted.
+        fleet.delete(&every(7));
         fleet.deliver_all();
         fleet.save();
         let rebuilt = rebuilt(&mut fleet).expect("nothing interferes");
@@ -294,6 +294,10 @@ fn files_of_the_same_day_are_rebuilt_together_and_others_are_left_alone() {
     lose_all(&mut fleet);
     let rebuilt = rebuilt(&mut fleet).expect("nothing interferes");
     assert_eq!((rebuilt.lost().files().count(), rebuilt.rows()), (2, 40));
+    let first = broken(&mut fleet, 0).remove(0);
+    let alone = LostRows::around(&first, std::slice::from_ref(&first));
+    let alone = fleet.state(0).rebuild_rows(alone, ShardId(0), 1).expect("begins");
+    assert!(run(alone, |asked| answer(&fleet, asked)).is_err());
     swap_in(&mut fleet, &rebuilt);
     assert_eq!((rows_from(&fleet, 0), broken(&mut fleet, 0).len()), (Err(40), 1));
 }
@@ -404,6 +408,27 @@ fn fewer_rows_than_were_lost_do_not_pass_for_all() {
     let empty = Fleet::new(2, &settings(ON));
     let rebuilt = run(begin(&fleet, 0, &file).expect("begins"), |asked| answer(&empty, asked));
     assert_eq!(rebuilt.map(|rebuilt| rebuilt.missing_until_ms()), Ok(Some(BASE_MS)));
+}
+
+#[test]
+fn a_row_gets_no_kind_whose_number_is_freed_before_it_expires() {
+    let mut fleet = Fleet::new(1, &settings(ON));
+    let send = |fleet: &mut Fleet, id, day: i64, name, source: u64| {
+        let source = Some(source.to_string());
+        fleet.send(&[Happened { name, source, ..view(id, day * 24, "user1") }]);
+        fleet.deliver_all();
+    };
+    // The last of these finds no room for its kind, which only an older event gets later.
+    (1..=65).for_each(|id| send(&mut fleet, id, if id < 65 { -9 } else { -1 }, "view", id));
+    fleet.tell(0, Message::Evict { before_ms: BASE_MS - 8 * DAY_MS });
+    send(&mut fleet, 66, -5, "view", 65);
+    lose_all(&mut fleet);
+    let rebuilt = rebuilt(&mut fleet).expect("nothing interferes");
+    swap_in(&mut fleet, &rebuilt);
+    fleet.tell(0, Message::Evict { before_ms: BASE_MS - 4 * DAY_MS });
+    send(&mut fleet, 67, 0, "buy", 0);
+    let names = Vec::from_iter(fleet.find(&all()).people["user1"].iter().map(|seen| seen.1));
+    assert_eq!(names, ["view", "buy"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Runs a [`RowsRebuild`]: asks the shards what it needs, and starts again if something interferes.
+//! Runs a rebuild of journey rows: asks the shards, and starts again if something interferes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_storage::journeys::{RebuildStopped, RebuiltRows, RowFile, RowsRebuild};
+use tallymesh_storage::journeys::{RebuildStopped, RebuiltRows, RowFile};
+use tallymesh_storage::shard::ShardState;
 use tokio::time::sleep;
 
 use super::super::{Repair, blocking, look};
@@ -20,19 +21,27 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub(super) enum NotRebuilt {
     /// Another attempt would end in the same way.
     Never(String),
-    NotNow(String),
+    /// Something has interfered, which usually passes within seconds.
+    Busy(String),
+    Failed(String),
 }
 
 impl From<Problem> for NotRebuilt {
-    fn from(problem: Problem) -> Self {
-        // The rest of such a message is advice for queries.
-        let is_late =
-            problem.code == ErrorCode::QueryTimeout || problem.detail.contains("timeout_ms");
-        Self::NotNow(if is_late {
-            "raw events were not read in time".into()
-        } else {
-            problem.detail
-        })
+    fn from(Problem { code, detail, .. }: Problem) -> Self {
+        // Such a message has advice for queries.
+        let is_late = code == ErrorCode::QueryTimeout || detail.contains("timeout_ms");
+        Self::Failed(if is_late { "raw events were not read in time".into() } else { detail })
+    }
+}
+
+impl From<RebuildStopped> for NotRebuilt {
+    fn from(stopped: RebuildStopped) -> Self {
+        match stopped {
+            RebuildStopped::Busy(why) => Self::Busy(why),
+            RebuildStopped::TooLarge(bytes) => {
+                Self::Never(format!("that takes more than {} MiB of memory", bytes >> 20))
+            }
+        }
     }
 }
 
@@ -45,49 +54,33 @@ impl Repair<'_> {
         if self.order.skip_rebuild {
             return Err(NotRebuilt::Never("the request says so".to_owned()));
         }
-        let mut last_reason = String::new();
-        for _ in 0..ATTEMPTS_MAX {
-            match self.attempt_rebuild(file).await? {
-                Ok(rebuilt) => return Ok(Arc::new(rebuilt)),
-                Err(RebuildStopped::TooLarge(bytes)) => {
-                    let why = format!("that takes more than {} MiB of memory", bytes >> 20);
-                    return Err(NotRebuilt::Never(why));
-                }
-                Err(RebuildStopped::Busy(why)) => last_reason = why,
+        for _ in 1..ATTEMPTS_MAX {
+            match self.attempt_rebuild(file).await {
+                Err(NotRebuilt::Busy(why)) => self.order.progress.lock().waits_because = Some(why),
+                ended => return ended,
             }
-            self.order.progress.lock().waits_because = Some(last_reason.clone());
             sleep(PAUSE).await;
         }
-        Err(NotRebuilt::NotNow(last_reason))
+        self.attempt_rebuild(file).await
     }
 
-    async fn attempt_rebuild(
-        &self,
-        file: &RowFile,
-    ) -> Result<Result<RebuiltRows, RebuildStopped>, NotRebuilt> {
+    async fn attempt_rebuild(&self, file: &RowFile) -> Result<Arc<RebuiltRows>, NotRebuilt> {
         let Self { router, shard, .. } = *self;
         // A tenant that this node does not know yet would lose its rows.
-        router.catch_up().await.map_err(NotRebuilt::NotNow)?;
-        let (agreed, shards, lost) =
-            (router.agreed(), router.shards(), self.lost_around(file).await?);
-        let mut rebuild: RowsRebuild = match look(router, shard, move |state| {
-            state.rebuild_rows(lost, shard, shards)
-        })
-        .await?
-        {
-            Ok(rebuild) => rebuild,
-            Err(stopped) => return Ok(Err(stopped)),
-        };
+        router.catch_up().await.map_err(NotRebuilt::Failed)?;
+        let (agreed, shards) = (router.agreed(), router.shards());
+        let lost = self.lost_around(file).await?;
+        let pin = move |state: &ShardState| state.rebuild_rows(lost, shard, shards);
+        let mut rebuild = look(router, shard, pin).await??;
         rebuild.retain_tenants(|tenant| agreed.identities(&Tenant::new(tenant)).is_some());
         let mut answers = Vec::new();
         loop {
-            let next;
-            (next, rebuild) = blocking(move || (rebuild.step(answers), rebuild)).await?;
-            let requests = match next {
-                Ok(requests) if requests.is_empty() => break,
-                Ok(requests) => requests,
-                Err(stopped) => return Ok(Err(stopped)),
-            };
+            let step = move || rebuild.step(answers).map(|requests| (requests, rebuild));
+            let requests;
+            (requests, rebuild) = blocking(step).await??;
+            if requests.is_empty() {
+                break;
+            }
             if requests.iter().any(|(_, asked)| asked.tenant().is_some()) {
                 let mut progress = self.order.progress.lock();
                 (progress.rebuilt, progress.waits_because) = (rebuild.rows(), None);
@@ -97,8 +90,8 @@ impl Repair<'_> {
         }
         // A shard that was set back gives the numbers of its last events to others.
         if router.agreed().state().epoch != agreed.state().epoch {
-            return Ok(Err(RebuildStopped::Busy("the cluster has been recovered".to_owned())));
+            return Err(NotRebuilt::Busy("the cluster has been recovered".to_owned()));
         }
-        Ok(Ok(rebuild.finish()))
+        Ok(Arc::new(rebuild.finish()))
     }
 }
