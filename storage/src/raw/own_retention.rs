@@ -15,9 +15,9 @@ use super::file_format::RawFileRef;
 use super::{OVERDUE_MS, RawStore};
 pub use earlier::ExpiredEarlier;
 
-/// The time to which exceptions in `[retention]` limit the journey rows of a name, if they do. Whoever has
-/// raw events deleted sooner than others means their rows, too. With an empty name it is the limit
-/// for the whole tenant, which no name can exceed.
+/// The time to which exceptions in `[retention]` limit the journey rows of a name, if they do.
+/// Whoever has raw events deleted sooner than others means their rows, too. With an empty name it
+/// is the limit for the whole tenant, which no name can exceed.
 pub fn own_rows_kept_ms(own: &OwnRetention, tenant: &str, name: &str) -> Option<u64> {
     let kept_ms = own.of(tenant, name).raw.min(own.of(tenant, "").raw);
     (kept_ms < own.others.raw).then_some(kept_ms)

@@ -233,10 +233,10 @@ async fn rows_that_all_replicas_have_lost_are_rebuilt_from_the_raw_events_of_all
     // Each person is only counted once if the link from the device is there, too.
     let visits = |people: std::ops::Range<i64>| {
         Value::from_iter(people.flat_map(|n| {
-            let ms = from_ms + n % FEW * 8 * DAY_MS / FEW;
+            let (ms, source) = (from_ms + n % FEW * 8 * DAY_MS / FEW, (n % 50).to_string());
             [None, Some(n.to_string())].map(|user| {
-                json!({"event": "view", "event_id": format!("{n} {user:?}"), "anonymous_id": format!("d{n}"),
-                    "user_id": user, "timestamp": ms, "source": (n % 50).to_string()})
+                json!({"event": "view", "event_id": format!("{n} {user:?}"), "user_id": user,
+                    "anonymous_id": format!("d{n}"), "timestamp": ms, "source": source})
             })
         }))
     };

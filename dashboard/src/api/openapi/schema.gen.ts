@@ -5723,9 +5723,10 @@ export interface components {
         };
         /**
          * @description What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
-         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows or raw events. `lost`:
-         *     nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
-         *     rebuild has stopped, or its files may not be given up yet; the request can be repeated.
+         *     from a cache or a backup took its place. `rebuilt`: it was computed from finer windows or raw
+         *     events. `lost`: nothing was changed. `given_up`: its shard continues without some or all of it.
+         *     `failed`: a rebuild has stopped, or its files may not be given up yet; the request can be
+         *     repeated.
          * @enum {string}
          */
         RepairOutcome: "intact" | "put_back" | "rebuilt" | "lost" | "given_up" | "failed";
@@ -5733,7 +5734,7 @@ export interface components {
         RepairProgress: {
             /**
              * Format: int64
-             * @description Events whose windows or journey rows have been rebuilt, of this file and of related lost ones.
+             * @description Events whose windows or rows have been rebuilt, of this file and of related lost ones.
              */
             rebuilt: number;
             /** @description Why it is held up. Null if it is not. */

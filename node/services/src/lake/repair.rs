@@ -55,9 +55,10 @@ pub enum GiveUp {
 }
 
 /// What became of a file. `intact`: nothing was wrong, or it is only archived. `put_back`: a copy
-/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows or raw events. `lost`:
-/// nothing was changed. `given_up`: its shard continues without some or all of it. `failed`: a
-/// rebuild has stopped, or its files may not be given up yet; the request can be repeated.
+/// from a cache or a backup took its place. `rebuilt`: it was computed from finer windows or raw
+/// events. `lost`: nothing was changed. `given_up`: its shard continues without some or all of it.
+/// `failed`: a rebuild has stopped, or its files may not be given up yet; the request can be
+/// repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RepairOutcome {
@@ -99,7 +100,7 @@ impl Repaired {
 /// How far a repair has got.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct RepairProgress {
-    /// Events whose windows or journey rows have been rebuilt, of this file and of related lost ones.
+    /// Events whose windows or rows have been rebuilt, of this file and of related lost ones.
     pub rebuilt: u64,
     /// Why it is held up. Null if it is not.
     #[schema(required)]

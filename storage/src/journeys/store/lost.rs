@@ -148,8 +148,8 @@ impl RebuiltRows {
 
 impl JourneyStore {
     /// Has the next snapshot use rebuilt rows, and give up what is still missing. It does not if
-    /// they have been dropped by then, if rows were deleted meanwhile, or if a damaged file is gone.
-    /// Returns `false` if one is gone already.
+    /// they have been dropped by then, if rows were deleted meanwhile, or if a damaged file is
+    /// gone. Returns `false` if one is gone already.
     pub fn stage_rebuilt(&self, rebuilt: &Arc<RebuiltRows>) -> bool {
         *self.staged.0.lock() = Arc::downgrade(rebuilt);
         rebuilt.lost.are_in(&self.files)

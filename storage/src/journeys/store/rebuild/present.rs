@@ -13,7 +13,7 @@ use super::super::removals::{LinkKey, key_of};
 use super::super::rows::{Sink, one_report};
 use super::super::{Times, widen};
 
-/// Rebuilt rows become blocks once there are this many, which take a third of the memory.
+/// Rebuilt rows become blocks once there are this many, which take far less memory.
 const BLOCK_ROWS: usize = if cfg!(test) { 24 } else { 1 << 19 };
 /// Memory for a row and for a link, in bytes, with the room that their collections keep free.
 const ROW_BYTES: usize = 32;
@@ -134,10 +134,9 @@ impl Present {
     pub fn subtract_from(&mut self, section: &Section<'_>, kinds: &Kinds) {
         self.each_row(section, kinds, |present, row, kinds| {
             let PieceRow { person, is_unnamed, time_ms, .. } = row;
+            let key = |(kind, _): &(u32, _)| row_key(person, is_unnamed, time_ms, *kind);
             if present.is_in_gap(time_ms)
-                && !kinds
-                    .iter()
-                    .any(|(kind, _)| present.meet(row_key(person, is_unnamed, time_ms, *kind)))
+                && !kinds.iter().map(key).any(|key| present.meet(key))
                 && let Some((number, _)) = kinds.first().filter(|(_, kind)| time_ms >= kind.gone_ms)
             {
                 present.lacking.row(person, is_unnamed, time_ms, *number);
