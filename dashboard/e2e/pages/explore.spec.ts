@@ -92,6 +92,20 @@ test("everything is in reach of the keyboard, and nothing breaks the policy of t
   expect(wrong).toEqual([]);
 });
 
+test("a shortcut works before a dialog has reported that it is closed", async ({ page, node }) => {
+  await page.goto(node.url);
+  await expect(page.getByTestId("conversion-signup")).toHaveText(seed.conversion);
+  await page.keyboard.press("?");
+  await page.getByRole("dialog").evaluate((dialog: HTMLDialogElement) => {
+    const press = (key: string) => window.dispatchEvent(new KeyboardEvent("keydown", { key }));
+    press("Escape");
+    dialog.close();
+    press("g");
+    press("c");
+  });
+  await expect(page).toHaveURL(/\/cluster/);
+});
+
 test("more than two thousand points are drawn on a canvas that can be read, clicked and filtered by", async ({
   page,
   node,

@@ -55,9 +55,11 @@ export function Commands() {
     },
     [navigate, set, hasRange],
   );
+  const [keys] = useState(() => new KeyReader());
   useEffect(() => {
-    const keys = new KeyReader();
     const onKey = (event: KeyboardEvent) => {
+      // A dialog reports only later that it has closed, and the next key may come before that.
+      if (event.key === "Escape") isOpening.current = false;
       if ((event.metaKey || event.ctrlKey) && event.key.toLowerCase() === "k") {
         event.preventDefault();
         setOpen((old) => (old === "palette" ? null : "palette"));
@@ -87,7 +89,7 @@ export function Commands() {
       window.removeEventListener("keydown", onKey);
       window.removeEventListener(OPEN_EVENT, onOpen);
     };
-  }, [act]);
+  }, [act, keys]);
   const close = useCallback(() => setOpen(null), []);
   if (open === null) return null;
   if (open === "help") return <Help onClose={close} />;
