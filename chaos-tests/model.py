@@ -17,6 +17,7 @@ import time
 import urllib.parse
 from collections import Counter, defaultdict
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
@@ -60,6 +61,7 @@ STEPS = {
     "kill": 2,
     "backup": 2,
     "restore": 1,
+    "forget_and_restore": 1,
     "crowd": 2,
 }
 FLEET_STEPS = {"move": 3, "lose": 2, "replace": 1, "freeze": 2, "blackout": 1, "interrupt": 3}
@@ -94,6 +96,10 @@ def matches(event, names, filters):
         ) != condition.startswith("!")
 
     return event["event"] in names and all(map(holds, filters))
+
+
+def is_of(user, event):
+    return user in (event.get("user_id"), event.get("anonymous_id"))
 
 
 def bucket(ms, step, zone):
@@ -305,13 +311,12 @@ class Model:
 
     def forget(self):
         user = self.rng.choice(USERS)
+        if self.job("events/forget", {"users": [user]}, "events/deletions", partial(is_of, user)):
+            self.drop_events_of(user)
 
-        def is_meant(event):
-            return user in (event.get("user_id"), event.get("anonymous_id"))
-
-        if self.job("events/forget", {"users": [user]}, "events/deletions", is_meant):
-            self.forgotten |= {key for key, e in self.stored.items() if is_meant(e)}
-            self.stored = {key: e for key, e in self.stored.items() if not is_meant(e)}
+    def drop_events_of(self, user):
+        self.forgotten |= {key for key, e in self.stored.items() if is_of(user, e)}
+        self.stored = {key: e for key, e in self.stored.items() if not is_of(user, e)}
 
     def victim(self):
         """Picks a node after starting all, so that a fleet keeps its majority without it."""
@@ -390,6 +395,27 @@ class Model:
 
     def restore(self):
         self.backup()
+        self.start_from_backup()
+
+    def forget_and_restore(self):
+        """Restores a backup from before a request to forget somebody, which must change nothing."""
+        self.cluster.heal()
+        self.backup()
+        user, log = self.rng.choice(USERS), self.cluster.home / "backup" / "erasures"
+
+        def written():
+            # A file has `#` in its name until it is complete.
+            return {path for path in log.glob("*/*") if "#" not in path.name}
+
+        before = written()
+        self.cluster.call("events/forget", {"users": [user]})
+        wait_for("the request beside the backup", lambda: written() - before)
+        self.start_from_backup()
+        jobs = partial(self.cluster.call, "events/deletions")
+        wait_for("its repeat", lambda: all(job["ended"] for job in jobs()["data"]))
+        self.drop_events_of(user)
+
+    def start_from_backup(self):
         self.cluster.stop()
         home, nodes = self.cluster.home, self.cluster.nodes
         for folder in [home / "store", *(node.data for node in nodes)]:

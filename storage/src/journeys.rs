@@ -21,5 +21,6 @@ pub(crate) use store::{
 };
 pub use store::{
     JourneyStats, JourneyStore, LostRows, PinnedJourneys, RawRows, RawRowsQuery, RawRowsScan,
-    RebuildStopped, RebuiltRows, RowFile, RowsDamaged, RowsRebuild, SealedParcel, WithRows,
+    RebuildStopped, RebuiltRows, RowFile, RowsDamaged, RowsGap, RowsRebuild, SealedParcel,
+    WithRows,
 };

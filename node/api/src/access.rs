@@ -29,7 +29,7 @@ use Scope::{Admin, Ingest, Query, Sql};
 
 /// Permissions by method and route. `HEAD` is treated like `GET`.
 #[rustfmt::skip]
-const TABLE: [(&str, &str, Access); 136] = [
+const TABLE: [(&str, &str, Access); 137] = [
     ("POST", "/v1/events", Tenant(Ingest)),
     ("POST", "/events", Tenant(Ingest)),
     // These routes reveal data about individual people, so restricted keys cannot use them.
@@ -43,6 +43,7 @@ const TABLE: [(&str, &str, Access); 136] = [
     ("GET", "/v1/events/deletions", Tenant(Query)),
     ("DELETE", "/v1/users/{user}", Tenant(Admin)),
     ("POST", "/v1/events/forget", Tenant(Admin)),
+    ("POST", "/v1/events/forget-again", Tenant(Admin)),
     // This needs a cluster admin, because a file on a node's disk holds events of all tenants.
     ("POST", "/v1/events/give-up", Cluster(Admin)),
     ("GET", "/v1/lake/lost", Cluster(Admin)),

@@ -1,9 +1,12 @@
 //! Backups of the whole cluster in a directory or bucket, from which [`restore`] creates another
 //! cluster. A node makes them on request or on schedule. [`vault`] defines where the data is
 //! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
-//! configured place beforehand, and [`copies`] finds single files for repairs.
+//! configured place beforehand, [`copies`] finds single files for repairs, and [`erasure_log`] has
+//! the people whom a restore must not bring back.
 
 pub mod copies;
+pub mod erasure_log;
+mod erasures;
 pub mod hold;
 mod keep;
 pub mod manifest;
@@ -16,6 +19,7 @@ mod room;
 pub mod rounds;
 pub mod seal;
 pub mod vault;
+mod warning;
 #[cfg(all(test, feature = "lake"))]
 mod with_node;
 pub mod writer;
@@ -29,7 +33,6 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::time::rfc3339;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -49,10 +52,6 @@ use writer::{BackupWriter, Progress, Taken, take_all};
 
 /// How often to check the schedule.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How long after a node's start the cluster's first scheduled backup must have begun.
-const FIRST_WITHIN: Duration = Duration::from_secs(600);
-/// The likely remedy when a scheduled backup is not even attempted.
-const SCHEDULE_HINT: &str = "check that every node has the same `[backup]` settings";
 /// Pause after a failed scheduled backup.
 const RETRY_MS: i64 = 600_000;
 /// How long a node that stops tries to release journey rows. It tries again at its next start.
@@ -129,6 +128,10 @@ pub struct Backups {
     last_index: LastIndex,
     /// Why this node cannot use the configured place.
     unusable: Mutex<Option<String>>,
+    /// Why it cannot write requests to forget people beside the backups.
+    erasures_failure: Mutex<Option<String>>,
+    /// Where it has made its last backup, since it was started.
+    last_url: Mutex<Option<String>>,
 }
 
 impl Backups {
@@ -146,6 +149,8 @@ impl Backups {
             opener: Opener::default(),
             last_index: LastIndex::default(),
             unusable: Mutex::default(),
+            erasures_failure: Mutex::default(),
+            last_url: Mutex::default(),
         }
     }
 
@@ -219,6 +224,7 @@ impl Backups {
     /// Makes requested and scheduled backups until the node stops.
     pub async fn run(self: Arc<Self>, mut context: Context) {
         let _probe = AbortOnDropHandle::new(tokio::spawn(self.clone().probe_until_usable()));
+        let _erasures = AbortOnDropHandle::new(tokio::spawn(self.clone().keep_writing_erasures()));
         self.jobs.lock().forget_interrupted();
         // The result of a backup that the record still shows as running.
         let mut unrecorded = hold::is_owner(&self.router, &self.node)
@@ -420,8 +426,7 @@ impl Backups {
             bytes,
             new_bytes,
             is_encrypted,
-            missing_files: 0,
-            warning: None,
+            ..Made::default()
         };
         if order.dry_run {
             let taken = take_all(&self.router).await?;
@@ -439,7 +444,7 @@ impl Backups {
         let writer = writer.allowing_missing(order.allow_missing);
         let Round { shards, state, ended_orders } = rounds.copy(&writer, first).await?;
         let others = vault.backups().await?;
-        let mut ids = (began_ms / 1_000..).map(|second| rfc3339(second * 1_000).replace(':', "-"));
+        let mut ids = (began_ms..).step_by(1_000).map(vault::id_of);
         // If the id is taken, use the next free second. Only tests or scripts make several backups
         // within a second.
         let id = ids.find(|id| !others.contains(id)).unwrap_or_default();
@@ -464,6 +469,7 @@ impl Backups {
             epoch: Some(self.router.agreed().state().epoch),
         };
         vault.write(&manifest).await?;
+        *self.last_url.lock() = Some(order.url.clone());
         let (removed, warning) = match (order.keep.or(scheduled_keep), foreign) {
             (Some(0), _) => (0, None),
             (_, Some(id)) => {
@@ -495,11 +501,13 @@ impl Backups {
             },
         };
         let archived = vault.archive_warning(&manifest, &writer.into_pieces()).await;
-        let warnings = archived.into_iter().chain(warning);
+        let of_erasures = self.tidy_erasures(&place, removed > 0).await;
+        let warnings = archived.into_iter().chain(warning).chain(of_erasures);
         let warning = warnings.reduce(|one, other| format!("{one}; {other}"));
         Ok((
             Made {
                 missing_files: manifest.missing().count() as u64,
+                lacks_rows: manifest.lost_row_times().is_some(),
                 warning: warning.clone(),
                 ..made(manifest.id.clone(), manifest.events(), manifest.bytes(), manifest.new_bytes)
             },
@@ -524,43 +532,6 @@ impl Backups {
             Ok(()) => vault.prune(keep, &last.id, &losses).await,
             Err(why) => (0, Err(why)),
         }
-    }
-
-    /// A message for operators in `/health`, if something is wrong.
-    pub fn warning(&self) -> Option<String> {
-        let (record, now_ms) =
-            (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
-        if let Some(failure) = record.failure {
-            return Some(format!(
-                "the backup of {} failed: {}",
-                rfc3339(failure.at_ms),
-                failure.why
-            ));
-        }
-        if let Some(why) = &*self.unusable.lock() {
-            return Some(format!("this node cannot use `backup.url`: {why}"));
-        }
-        let every_ms = self.config.every.as_ms() as i64;
-        let last_ms = record.last.as_ref().map(|last| last.made_ms);
-        let uptime = self.router.clock().monotonic().saturating_sub(self.started);
-        if every_ms > 0 && last_ms.is_none() && record.running.is_none() && uptime > FIRST_WITHIN {
-            return Some(format!("backups are scheduled, but none has been made: {SCHEDULE_HINT}"));
-        }
-        let is_late =
-            every_ms > 0 && last_ms.is_some_and(|last_ms| now_ms - last_ms > 2 * every_ms);
-        if is_late {
-            return Some(format!(
-                "the last backup is from {}, but one is due every {}: {SCHEDULE_HINT}",
-                rfc3339(last_ms.unwrap_or_default()),
-                self.config.every
-            ));
-        }
-        record.last.filter(|last| last.missing_files > 0).map(|last| {
-            format!(
-                "the last backup lacks {} history files that are lost or archived",
-                last.missing_files
-            )
-        })
     }
 
     pub fn record(&self) -> Record {

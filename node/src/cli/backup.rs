@@ -250,6 +250,9 @@ fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {
     }
     let took_s = backup["took_ms"].as_f64().unwrap_or_default() / 1e3;
     let state = match backup["missing_files"].as_u64().unwrap_or_default() {
+        0 if backup["lacks_journey_rows"] == true => {
+            "lacks damaged journey rows (see `tallymesh lake repair`)".to_owned()
+        }
         0 => "is complete".to_owned(),
         files => format!("lacks {files} history files that are lost or archived"),
     };

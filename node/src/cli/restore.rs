@@ -8,9 +8,11 @@ use std::time::Duration;
 use tallymesh_cli::CliError;
 use tallymesh_cli::output::progress::{Progress, Unit};
 use tallymesh_cli::output::{grouped, print_line, size};
+use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::rfc3339;
 
 use super::backup::{KeyArgs, WhichArgs, open};
-use crate::backup::restore::{Choices, Forecast, check, forecast, restore};
+use crate::backup::restore::{Choices, Forecast, Forgotten, check, forecast, restore};
 use crate::backup::seal::Seal;
 use crate::backup::vault::Vault;
 use crate::backup::writer;
@@ -63,6 +65,10 @@ pub struct RestoreArgs {
     /// may still be sending them
     #[arg(long)]
     with_alerts: bool,
+    /// Bring back the people who were forgotten since the backup, as after a mistaken request. By
+    /// default the node forgets them again
+    #[arg(long)]
+    with_forgotten_people: bool,
     /// Only show what would be restored
     #[arg(long)]
     dry_run: bool,
@@ -74,7 +80,8 @@ const SHOW_EVERY: Duration = Duration::from_millis(200);
 pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let flags = [("node.name", args.node), ("node.data_dir", args.data_dir)];
     let flags = flags.into_iter().filter_map(|(path, value)| Some((path, value?))).collect();
-    let mut choices = Choices { with_alerts: args.with_alerts, ..Choices::default() };
+    let (with_alerts, with_forgotten_people) = (args.with_alerts, args.with_forgotten_people);
+    let mut choices = Choices { with_alerts, with_forgotten_people, ..Choices::default() };
     let mut sets = Vec::new();
     for set in &args.set {
         match set.trim().split_once('=').filter(|(name, _)| name.starts_with("retention.")) {
@@ -109,6 +116,7 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
             found.id, found.cluster
         ))?;
         tell_gap()?;
+        print_line(about_forgotten(forecast.forgotten.as_ref(), manifest.made_ms))?;
         return warn(&forecast);
     }
     warn(&forecast)?;
@@ -163,6 +171,7 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
             Period::ms(horizon.before_ms)
         ))?;
     }
+    print_line(about_forgotten(restored.forgotten.as_ref(), manifest.made_ms))?;
     if !choices.retention.is_empty() {
         print_line(
             "The retention that you requested stays in effect until you change it with `tallymesh \
@@ -179,6 +188,55 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
          data directory."
     };
     print_line(format!("{start} Other nodes join it with empty ones."))
+}
+
+/// Says what becomes of the people who were forgotten since a backup was made.
+fn about_forgotten(forgotten: Option<&Forgotten>, made_ms: i64) -> String {
+    let Some(Forgotten { queued, left, tenants, last_ms, gap_until_ms }) = forgotten else {
+        return "People who were forgotten since the backup are back, as you requested.".to_owned();
+    };
+    let people = |count: usize| match count {
+        1 => "1 person".to_owned(),
+        _ => format!("{} people", grouped(&count.to_string())),
+    };
+    let mut lines = Vec::new();
+    if let Some(last_ms) = last_ms {
+        let names = Vec::from_iter(tenants.iter().map(Tenant::as_str)).join(", ");
+        let how = if *tenants == [Tenant::default()] {
+            String::new()
+        } else {
+            format!(" with a key of each tenant ({names})")
+        };
+        lines.push(format!(
+            "Once started, the node forgets {} again, as requested since the backup. The last \
+             request on record is from {}: repeat any later ones.",
+            people(*queued),
+            rfc3339(*last_ms)
+        ));
+        lines.push(format!(
+            "If you resend events, run this afterwards{how}: tallymesh events delete \
+             --forgotten-since {}",
+            rfc3339(made_ms)
+        ));
+    } else {
+        let none = "No request to forget people is on record since the backup.";
+        lines.push(format!("{none} If there were any, repeat them."));
+    }
+    if let Some(until_ms) = gap_until_ms {
+        lines.push(format!(
+            "Warning: some requests to forget people until {} are missing there, or damaged. \
+             Repeat those from your own records.",
+            rfc3339(*until_ms)
+        ));
+    }
+    if *left > 0 {
+        lines.push(format!(
+            "Warning: {} did not fit into the queue of deletions, and will be back. Restore a \
+             newer backup, or repeat all requests from your own records.",
+            people(*left)
+        ));
+    }
+    lines.join("\n")
 }
 
 fn warn(forecast: &Forecast) -> Result<(), CliError> {

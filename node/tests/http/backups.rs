@@ -1,5 +1,6 @@
 //! Backups of a single node, and the errors that a restore can detect.
 
+mod erasures;
 mod fleet;
 mod losses;
 

@@ -116,6 +116,8 @@ async fn answers_are_as_the_document_says() {
         (Method::GET, "/v1/events/deletions".into(), None, 200),
         (Method::POST, "/v1/events/forget".into(), Some("{\"users\":[\"nobody\"]}".into()), 200),
         (Method::POST, "/v1/events/forget".into(), Some("{\"users\":[]}".into()), 422),
+        (Method::POST, "/v1/events/forget-again".into(), Some("{\"since\":\"2020-01-01\"}".into()), 200),
+        (Method::POST, "/v1/events/forget-again".into(), Some("{\"since\":\"x\"}".into()), 422),
         (Method::DELETE, "/v1/users/nobody".into(), None, 200),
         (
             Method::POST,

@@ -40,7 +40,7 @@ pub(crate) use raw_rows::{Said, Wanted};
 pub use read::{PinnedJourneys, RowsDamaged};
 pub use rebuild::{RebuildStopped, RowsRebuild};
 pub use repair::RowFile;
-pub use save::{JourneysManifest, JourneysSave, SavedJourneys};
+pub use save::{JourneysManifest, JourneysSave, RowsGap, SavedJourneys};
 
 use crate::checksum;
 use blocks::BlockFile;

@@ -1299,6 +1299,28 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/events/forget-again": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Forget people again
+         * @description Repeats earlier requests to forget people, without their ids. Use it after events were sent
+         *     again, as after a restore. Like a new request, it deletes everything that these people have sent
+         *     until now. The cluster knows a tenant's last 1,000 requests, or fewer if they are large.
+         */
+        post: operations["forget_users_again"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/events/give-up": {
         parameters: {
             query?: never;
@@ -2848,6 +2870,8 @@ export interface components {
             events: number;
             /** @description Id of the backup, for `tallymesh restore`. */
             id: string;
+            /** @description Whether it lacks damaged journey rows, which have been neither repaired nor given up. */
+            lacks_journey_rows: boolean;
             /**
              * Format: date-time
              * @description When the backup started. It contains every write acknowledged before this time.
@@ -4021,6 +4045,16 @@ export interface components {
             /** @description Human-readable explanation of why the person got no further. */
             why: string;
         };
+        /** @description Which requests to repeat. */
+        ForgetAgainRequest: {
+            /** @description Only count the people. */
+            dry_run?: boolean;
+            /**
+             * @description Those that had not ended before this time, written like `from` in a query.
+             * @example 2026-03-01T08:00:00Z
+             */
+            since: string;
+        };
         /** @description The people to forget. */
         ForgetRequest: {
             /** @description Ids of the people, as in `user_id` or `anonymous_id` of their events. */
@@ -4033,6 +4067,19 @@ export interface components {
              *     existed.
              */
             user_id: string;
+        };
+        /** @description The people who are forgotten again. */
+        ForgottenAgain: {
+            /** @description The deletions, one for each 1,000 people. Empty for a dry run. */
+            data: components["schemas"]["Deletion"][];
+            /** @description Their number. */
+            people: number;
+            /**
+             * Format: date-time
+             * @description Set if some of the requests are no longer known, and so are not repeated. They had all ended
+             *     by this time.
+             */
+            unknown_until: string | null;
         };
         /** @description How many people reached each step of a funnel. */
         FunnelAnswer: {
@@ -18854,6 +18901,217 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Deletion"];
+                };
+            };
+            /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */
+            400: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_json" | "bad_request" | "empty_body";
+                    };
+                };
+            };
+            /** @description `unauthorized`: this needs a key. */
+            401: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "unauthorized";
+                    };
+                };
+            };
+            /** @description `forbidden`: permission denied. */
+            403: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "forbidden";
+                    };
+                };
+            };
+            /** @description `not_found`: not found. `unknown_metric`: unknown metric. */
+            404: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "not_found" | "unknown_metric";
+                    };
+                };
+            };
+            /** @description `request_timeout`: the request did not arrive in time. */
+            408: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "request_timeout";
+                    };
+                };
+            };
+            /** @description `query_cancelled`: the query was cancelled. */
+            409: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "query_cancelled";
+                    };
+                };
+            };
+            /** @description `body_too_large`: the body is too large. */
+            413: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "body_too_large";
+                    };
+                };
+            };
+            /** @description The URL is longer than 64 KiB. The response has no body. */
+            414: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `bad_parameter`: a parameter is not valid. `bad_range`: the time range is not valid. `bad_time_zone`: unknown time zone. `grain_unavailable`: this resolution is no longer stored. `too_many_cells`: the answer would be too large. `too_many_points`: the step is too fine for the range. `unknown_dimension`: unknown dimension. */
+            422: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "bad_parameter" | "bad_range" | "bad_time_zone" | "grain_unavailable" | "too_many_cells" | "too_many_points" | "unknown_dimension";
+                    };
+                };
+            };
+            /** @description `overloaded`: the node is busy. `rate_limited`: this client exceeds its limit. */
+            429: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "overloaded" | "rate_limited";
+                    };
+                };
+            };
+            /** @description The headers are larger than 256 KiB. The response has no body. */
+            431: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description `internal`: internal error. */
+            500: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "internal";
+                    };
+                };
+            };
+            /** @description `partly_durable`: only part of the batch was made durable. `shard_unavailable`: a shard cannot be reached. `shutting_down`: the node is shutting down. `storage_failed`: a shard stopped after a storage error. `write_not_visible`: the token's write is not visible yet. */
+            503: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "partly_durable" | "shard_unavailable" | "shutting_down" | "storage_failed" | "write_not_visible";
+                    };
+                };
+            };
+            /** @description `query_timeout`: the query took too long. */
+            504: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "query_timeout";
+                    };
+                };
+            };
+            /** @description `disk_full`: the disk is nearly full. */
+            507: {
+                headers: {
+                    "Retry-After": components["headers"]["RetryAfter"];
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"] & {
+                        /** @enum {string} */
+                        code?: "disk_full";
+                    };
+                };
+            };
+        };
+    };
+    forget_users_again: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ForgetAgainRequest"];
+            };
+        };
+        responses: {
+            /** @description The deletions that have begun. */
+            200: {
+                headers: {
+                    "X-Request-Id": components["headers"]["RequestId"];
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ForgottenAgain"];
                 };
             };
             /** @description `bad_json`: the body is not JSON. `bad_request`: the request cannot be understood. `empty_body`: the request has no body. */

@@ -103,6 +103,8 @@ pub struct Backup {
     encrypted: bool,
     /// Number of history files that it lacks, because they were lost or archived.
     missing_files: u64,
+    /// Whether it lacks damaged journey rows, which have been neither repaired nor given up.
+    lacks_journey_rows: bool,
 }
 
 /// A failed backup.
@@ -148,6 +150,7 @@ impl From<&Made> for Backup {
             new_bytes,
             is_encrypted: encrypted,
             missing_files,
+            lacks_rows: lacks_journey_rows,
             warning: _,
         } = made.clone();
         Self {
@@ -161,6 +164,7 @@ impl From<&Made> for Backup {
             new_bytes,
             encrypted,
             missing_files,
+            lacks_journey_rows,
         }
     }
 }
@@ -291,7 +295,7 @@ pub(super) fn expose(app: &App, out: &mut Exposition) {
     out.single(
         "tallymesh_backup_up",
         Kind::Gauge,
-        "0 if a backup has failed, is late or lacks files, or this node cannot use `backup.url`.",
+        "0 if a backup has failed, is late or lacks data, or this node cannot use `backup.url`.",
         f64::from(u8::from(app.backups.warning().is_none())),
     );
 }

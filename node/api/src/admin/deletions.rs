@@ -8,14 +8,14 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use tallymesh_protocol::definition::{FieldRef, MetricDefinition};
+use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::log_format::FORMAT_TAKEN;
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
-use tallymesh_protocol::replay::{DAYS_MAX, Days};
+use tallymesh_protocol::replay::DAYS_MAX;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -28,7 +28,7 @@ use crate::lake::repair::{GiveUp, RepairOutcome, RepairRequest};
 use crate::metrics::{Exposition, Kind};
 use crate::openapi::{ChangeOneProblems, PageProblems, TakeBackProblems};
 use crate::replay::deletion::{ByDay, Plan, check_repeat, plan};
-use crate::replay::order::{self, EventDeletion, ForgottenPerson, LateEvents, Order, Stage};
+use crate::replay::order::{self, EventDeletion, ForgottenPerson, Order, Stage};
 use crate::replay::unreadable_files;
 use crate::{App, AppState, HttpProblem, json_body};
 
@@ -337,48 +337,6 @@ fn running(
         .then(|| Deletion::of(&order, app))?
 }
 
-/// Builds the deletion order for all nodes. Its `definition` holds the name of the deletion and the
-/// names of the events to read.
-fn order_of(
-    app: &App,
-    caller: &Caller,
-    name: String,
-    names: Vec<String>,
-    days: Vec<Days>,
-    to_read: u64,
-    back: EventDeletion,
-) -> Order {
-    let erases_rows = !back.people.is_empty() && app.router.agreed().settings().journeys.is_some();
-    Order {
-        number: app.ids.next() as u64,
-        definitions_version: app.router.definitions_of(&caller.tenant).version(),
-        definition: MetricDefinition {
-            name,
-            event: names,
-            dimensions: Vec::new(),
-            value: "value".to_owned(),
-            filter: Vec::new(),
-            description: String::new(),
-        },
-        is_new: false,
-        days,
-        left_out: Vec::new(),
-        events: to_read,
-        began_ms: app.now_ms(),
-        ended_ms: None,
-        failure: None,
-        shards: Default::default(),
-        back: Some(back),
-        waits: None,
-        partial_passes: [].into(),
-        lost_files: Vec::new(),
-        earlier: None,
-        is_repeated: false,
-        late: erases_rows.then(|| LateEvents::Seeking([].into())),
-        overflow: [].into(),
-    }
-}
-
 fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
     Deletion::of(order, app)
         .ok_or_else(|| Problem::new(ErrorCode::Internal, "it takes nothing back"))
@@ -429,7 +387,9 @@ async fn delete(
     }
     let Plan { by_day: all, back, days, names, to_read } =
         plan(&app.router, &caller.tenant, which, asked.dry_run).await?;
-    let order = order_of(&app, &caller, name, names, days, to_read, back);
+    let (agreed, number) = (app.router.agreed(), app.ids.next() as u64);
+    let mut order = Order::deleting(agreed.state(), number, name, back, app.now_ms());
+    (order.definition.event, order.days, order.events) = (names, days, to_read);
     if !asked.dry_run {
         order::check_queue(app.router.agreed().state(), &caller.tenant)?;
         order::begin(&app.router, &caller.author(), &caller.tenant, &order)

@@ -4,7 +4,9 @@
 use serde::{Deserialize, Serialize};
 use tallymesh_lake::digest;
 use tallymesh_protocol::log_format::FORMAT;
+use tallymesh_protocol::time::rfc3339;
 use tallymesh_storage::files::FileRef;
+use tallymesh_storage::shard::backup::RowsGap;
 
 use super::seal::is_sealed;
 
@@ -40,6 +42,9 @@ pub struct SavedShard {
     /// restored cluster refuses the queries that need them, and never answers with too little.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
+    /// The journey rows that the replica had lost, and that nobody had given up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_rows: Vec<RowsGap>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,14 +113,43 @@ impl Manifest {
         self.shards.iter().flat_map(|shard| &shard.missing)
     }
 
+    /// The first and the last event time of the journey rows that it lacks, UTC milliseconds.
+    pub fn lost_row_times(&self) -> Option<(i64, i64)> {
+        let gaps = || self.shards.iter().flat_map(|shard| &shard.lost_rows);
+        gaps().map(|gap| gap.from_ms).min().zip(gaps().map(|gap| gap.to_ms).max())
+    }
+
+    /// The files from whose copies a repair can take those rows, each with its shard.
+    pub fn origins_of_lost_rows(&self) -> impl Iterator<Item = (usize, &FileRef)> {
+        self.shards.iter().enumerate().flat_map(|(shard, saved)| {
+            saved.lost_rows.iter().filter_map(move |gap| Some((shard, gap.origin.as_ref()?)))
+        })
+    }
+
+    /// Whether a shard has a file with this content.
+    pub fn has_file(&self, shard: usize, file: &FileRef) -> bool {
+        let mut files = self.shards.get(shard).into_iter().flat_map(|saved| &saved.files);
+        files.any(|own| (own.file.bytes, own.file.crc32) == (file.bytes, file.crc32))
+    }
+
     /// Tells operators what the backup lacks, if anything.
     pub fn gap(&self) -> Option<String> {
-        let first = self.missing().next()?;
-        Some(format!(
-            "It lacks {} history files that were lost or archived, such as {first}. Queries that \
-             need them fail in a restored cluster, too.",
-            self.missing().count()
-        ))
+        let files = self.missing().next().map(|first| {
+            format!(
+                "It lacks {} history files that were lost or archived, such as {first}. Queries \
+                 that need them fail in a restored cluster, too.",
+                self.missing().count()
+            )
+        });
+        let rows = self.lost_row_times().map(|(from_ms, to_ms)| {
+            format!(
+                "It lacks journey rows between {} and {}, which were damaged. An earlier backup \
+                 may have them.",
+                rfc3339(from_ms),
+                rfc3339(to_ms)
+            )
+        });
+        files.into_iter().chain(rows).reduce(|files, rows| format!("{files} {rows}"))
     }
 
     pub fn encode(&self) -> Result<Vec<u8>, String> {

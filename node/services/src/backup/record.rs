@@ -32,6 +32,9 @@ pub struct Made {
     /// Number of history files that it lacks, because they were lost or archived.
     #[serde(default)]
     pub missing_files: u64,
+    /// Whether it lacks journey rows that were damaged, and that nobody has given up.
+    #[serde(default)]
+    pub lacks_rows: bool,
     /// Why old backups were not deleted afterwards, or what would delay a restore.
     #[serde(default, rename = "prune_warning")]
     pub warning: Option<String>,

@@ -3,6 +3,7 @@
 //! export to the ClickHouse database of the old cluster, and needs one of its own. By default, its
 //! alerts are silenced.
 
+mod erasures;
 mod limits;
 mod retention;
 
@@ -28,6 +29,7 @@ use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
 
+pub use self::erasures::Forgotten;
 use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::record;
 use super::vault::Vault;
@@ -60,6 +62,8 @@ const SILENCE: &str = "* {}";
 pub struct Choices {
     /// Whether alerts are sent right away.
     pub with_alerts: bool,
+    /// Whether people who were forgotten since the backup come back.
+    pub with_forgotten_people: bool,
     /// Longer retentions, by the name of their setting. Those of the configuration never apply:
     /// they may be defaults or out of date, and a short retention may be a legal duty.
     pub retention: BTreeMap<String, String>,
@@ -72,6 +76,8 @@ pub struct Forecast {
     pub expired: Vec<String>,
     /// Disk limits that are exceeded. The node enforces them once it is started.
     pub exceeded: Vec<String>,
+    /// `None` if forgotten people come back.
+    pub forgotten: Option<Forgotten>,
 }
 
 /// The result of a restore.
@@ -83,6 +89,8 @@ pub struct Restored {
     pub is_silent: bool,
     /// Set if the deduplication horizon had to be extended.
     pub horizon: Option<Horizon>,
+    /// `None` if forgotten people are back.
+    pub forgotten: Option<Forgotten>,
 }
 
 /// A deduplication horizon that was extended, in milliseconds.
@@ -190,7 +198,8 @@ pub fn forecast<'a>(
     choices: &'a Choices,
 ) -> BoxFuture<'a, Result<Forecast, String>> {
     Box::pin(async move {
-        let kept = Retention::of_cluster(&metadata(vault, manifest, choices).await?);
+        let mut state = metadata(vault, manifest, choices).await?;
+        let (kept, now_ms) = (Retention::of_cluster(&state), machine.clock.wall_ms());
         let mut shards = Vec::new();
         for (shard, saved) in manifest.shards.iter().enumerate() {
             let snapshot = vault.get_all(&saved.manifest).await?;
@@ -200,8 +209,9 @@ pub fn forecast<'a>(
             shards.push(contents.map_err(|e| format!("shard {shard}: {e}"))?.extent);
         }
         Ok(Forecast {
-            expired: retention::expired(&kept, &shards, machine.clock.wall_ms()),
+            expired: retention::expired(&kept, &shards, now_ms),
             exceeded: limits::exceeded(config, machine, manifest, &shards)?,
+            forgotten: resume_orders(&mut state, vault, manifest, choices, now_ms).await?,
         })
     })
 }
@@ -219,6 +229,28 @@ async fn metadata(
     let saved_ms = manifest.shards.iter().map(|shard| shard.log_time_ms);
     retention::lengthen(&mut state, &choices.retention, saved_ms.fold(manifest.made_ms, i64::max))?;
     Ok(state)
+}
+
+/// Has the restored cluster finish the replays and deletions that were under way, and repeat the
+/// later requests to forget people.
+async fn resume_orders(
+    state: &mut MetaState,
+    vault: &Vault<'_>,
+    manifest: &Manifest,
+    choices: &Choices,
+    now_ms: i64,
+) -> Result<Option<Forgotten>, String> {
+    order::resume(state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
+    if choices.with_forgotten_people {
+        return Ok(None);
+    }
+    let later = vault.erasures().since(state, manifest.made_ms).await.map_err(|why| {
+        format!(
+            "cannot read who was forgotten since the backup: {why}. Try again, or restore with \
+             --with-forgotten-people and repeat those requests yourself"
+        )
+    })?;
+    Ok(Some(erasures::repeat(state, later, manifest.made_ms, now_ms)))
 }
 
 /// Fetches the files that are needed to read the manifest of a shard's snapshot.
@@ -254,7 +286,7 @@ pub fn restore<'a>(
         let is_silent = !choices.with_alerts && silence(&mut state, manifest, now_ms)?;
         forget_backups(&mut state, now_ms)?;
         doubt_arrivals(&mut state, manifest, now_ms);
-        order::resume(&mut state, manifest.made_ms, &manifest.ended_orders, now_ms)?;
+        let forgotten = resume_orders(&mut state, vault, manifest, choices, now_ms).await?;
         let restoring = Restoring::begin(node_options(config, machine), &manifest.id)
             .map_err(|e| e.to_string())?;
         let data_dir = Path::new(&config.node.data_dir);
@@ -295,7 +327,7 @@ pub fn restore<'a>(
                 manifest.events()
             ));
         }
-        Ok(Restored { cluster_id, events, is_silent, horizon: extended })
+        Ok(Restored { cluster_id, events, is_silent, horizon: extended, forgotten })
     })
 }
 

@@ -5,15 +5,17 @@
 //! objects/CLUSTER/4/4f1c...                   pieces of files, named by digest and stored once
 //! ```
 //!
-//! With a key, both are encrypted ([`super::seal`]).
+//! With a key, both are encrypted ([`super::seal`]). Beside them is the [`ErasureLog`].
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tallymesh_lake::digest;
+use tallymesh_protocol::time::rfc3339;
 use tokio::time::Instant;
 
+use super::erasure_log::ErasureLog;
 use super::manifest::{Manifest, Piece};
 use super::place::Place;
 use super::seal::{Seal, decrypted, is_sealed, needs_key};
@@ -55,6 +57,18 @@ pub async fn list(place: &Place) -> Result<Vec<Listed>, String> {
     Ok(all)
 }
 
+/// The id of a backup that starts at a time, in UTC milliseconds.
+pub(super) fn id_of(time_ms: i64) -> String {
+    rfc3339(time_ms / 1_000 * 1_000).replace(':', "-")
+}
+
+/// The inverse of [`id_of`].
+pub(super) fn time_of(id: &str) -> Option<i64> {
+    let (day, time) = id.split_once('T')?;
+    let time: jiff::Timestamp = format!("{day}T{}", time.replace('-', ":")).parse().ok()?;
+    Some(time.as_millisecond())
+}
+
 impl<'a> Vault<'a> {
     pub fn new(place: &'a Place, cluster: &str) -> Self {
         Self { place, cluster: cluster.to_owned(), seal: None }
@@ -67,6 +81,10 @@ impl<'a> Vault<'a> {
 
     pub fn seal(&self) -> Option<&Seal> {
         self.seal.as_ref()
+    }
+
+    pub fn erasures(&self) -> ErasureLog<'a> {
+        ErasureLog::new(self.place, &self.cluster)
     }
 
     fn name_of(&self, id: &str) -> String {
@@ -245,7 +263,7 @@ impl<'a> Vault<'a> {
     /// Deletes all but the newest backups, with the pieces that only they need. Returns the number
     /// of deleted backups, even if not all went well. `last` is the one that was just made. The
     /// last backup before each of the `losses` stays too. These are given by their ids, which are
-    /// the epochs that they began.
+    /// the epochs that they began. So does the last one with journey rows that `last` lacks.
     pub async fn prune(
         &self,
         newest: usize,
@@ -302,6 +320,7 @@ impl<'a> Vault<'a> {
                 }
             }
         }
+        spared.extend(self.sources_of_lost_rows(&all, last).await?);
         let surplus = ..all.len().saturating_sub(newest);
         let old: Vec<String> = all.extract_if(surplus, |id| !spared.contains(id)).collect();
         let mut needed = HashSet::new();
@@ -311,6 +330,27 @@ impl<'a> Vault<'a> {
             needed.extend(self.read(id).await?.pieces().map(|piece| piece.0.clone()));
         }
         Ok((old, needed))
+    }
+
+    /// The newest backups from which a repair can take the journey rows that `last` lacks.
+    async fn sources_of_lost_rows(
+        &self,
+        all: &[String],
+        last: &str,
+    ) -> Result<Vec<String>, String> {
+        let last = self.read(last).await?;
+        let (mut wanted, mut sources) = (Vec::from_iter(last.origins_of_lost_rows()), Vec::new());
+        for id in all.iter().rev() {
+            if wanted.is_empty() {
+                break;
+            }
+            // One that is damaged or has another key is of no use to a repair.
+            let Ok(older) = self.decode(id, self.fetch(id).await?) else { continue };
+            let before = wanted.len();
+            wanted.retain(|(shard, file)| !older.has_file(*shard, file));
+            sources.extend((wanted.len() < before).then(|| id.clone()));
+        }
+        Ok(sources)
     }
 
     /// Deletes the pieces that are neither `needed` nor part of the `held` backups.
@@ -477,6 +517,12 @@ mod tests {
         let ids = || ["2026", "2027", "2036"].map(str::to_owned).to_vec();
         assert_eq!(ending_with(ids(), "2027").unwrap(), ["2036", "2026", "2027"]);
         assert_eq!(ending_with(ids(), "2036"), Ok(ids()));
+    }
+
+    #[test]
+    fn an_id_says_when_its_backup_started() {
+        assert_eq!(id_of(1_797_775_507_999), "2026-12-20T14-05-07Z");
+        assert_eq!(time_of("2026-12-20T14-05-07Z"), Some(1_797_775_507_000));
     }
 
     #[test]

@@ -284,7 +284,8 @@ impl<'a> BackupWriter<'a> {
             return Err(CopyError::Shard(format!("{why}. {advice}")));
         }
         let SnapshotContents { applied_index, log_time_ms, events, .. } = *contents;
-        Ok(SavedShard { applied_index, log_time_ms, events, manifest, files, missing })
+        let lost_rows = contents.lost_rows.clone();
+        Ok(SavedShard { applied_index, log_time_ms, events, manifest, files, missing, lost_rows })
     }
 
     async fn copy_file(

@@ -31,6 +31,10 @@ const CLOCK_INTERVAL_MS: u64 = 10_000;
 pub struct Doubts {
     /// The last arrival within reach of a request to forget people that is no longer listed.
     pub forgotten_ms: Option<i64>,
+    /// See [`Self::dropped_until_ms`]; `i64::MIN` if none was. Older builds drop every request with
+    /// its order, and this field when they record that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dropped_ms: Option<i64>,
     /// All deletions of events that are no longer listed.
     pub deleted: Option<Deleted>,
     /// For each defined metric, those of them that left it as it was.
@@ -63,6 +67,22 @@ impl Doubts {
     pub fn of(state: &MetaState, tenant: &Tenant) -> Arc<Self> {
         let document = state.documents.get(tenant.as_str(), KIND, NAME);
         document.and_then(|document| document.parsed::<Self>()).unwrap_or_default()
+    }
+
+    /// The time by which all requests to forget people had ended whose people are no longer known.
+    pub fn dropped_until_ms(&self) -> Option<i64> {
+        self.dropped_ms.or(self.forgotten_ms).filter(|until_ms| *until_ms > i64::MIN)
+    }
+
+    /// Notes that a request is no longer listed, and whether its people are still known.
+    pub fn add_forgotten(&mut self, reaches_ms: i64, is_kept: bool) {
+        self.add_dropped(if is_kept { i64::MIN } else { reaches_ms });
+        self.forgotten_ms = self.forgotten_ms.max(Some(reaches_ms));
+    }
+
+    /// Notes that the people of a request are no longer known.
+    pub fn add_dropped(&mut self, ended_ms: i64) {
+        self.dropped_ms = self.dropped_until_ms().max(Some(ended_ms));
     }
 
     /// Whether it is unknown which events had arrived by a time.

@@ -149,6 +149,7 @@ pub async fn start(
         partial_passes: [].into(),
         lost_files: Vec::new(),
         earlier: None,
+        repeats_ms: None,
         is_repeated: false,
         late: None,
         overflow: [].into(),

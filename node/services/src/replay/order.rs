@@ -2,12 +2,14 @@
 //! progress. It is stored as a document of the tenant in the cluster's metadata, so every node can
 //! see it. The document has the name of the metric.
 
+pub mod erasures;
 mod room;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
@@ -16,12 +18,13 @@ use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::replay::deleted::STRETCHES_MAX;
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::{DAY_MS, Grain};
 
 pub use self::room::{BACK_KEPT_MAX, check_queue};
 pub(super) use self::store::{SKEW_MS_MAX, everywhere, people_left};
 pub use self::store::{
-    all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running, running_by_now,
-    update, update_as,
+    add_to, all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running,
+    running_by_now, update, update_as,
 };
 use super::days::LeftOut;
 
@@ -30,6 +33,8 @@ use super::days::LeftOut;
 pub(super) const PASS_EVENTS: u64 = STRETCHES_MAX as u64;
 /// Maximum number of passes of one request, which is 50 million events a shard.
 const PASSES_MAX: u32 = 200;
+/// Maximum number of people in one order.
+pub const PEOPLE_MAX: usize = 1_000;
 
 /// Progress of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -87,7 +92,12 @@ pub struct Order {
     /// Set once some shards have needed more than one pass to forget people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier: Option<EarlierPasses>,
-    /// Set once a shard was set back, and may have forgotten its part.
+    /// Set if it repeats earlier requests to forget people: the time that they count as, UTC
+    /// milliseconds. Otherwise each repeat would make them recent again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeats_ms: Option<i64>,
+    /// Set if profiles may be there that no request has deleted: because it repeats requests, or
+    /// because a shard was set back, and may have forgotten its part.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_repeated: bool,
     /// For each shard that ran out of keys, how many events it counts as `__other__`.
@@ -140,7 +150,7 @@ pub struct EventDeletion {
 
 /// A person to forget. Only two hashes of the id are stored, keyed with the tenant's secret: its
 /// hash as a `user_id` and its hash as an `anonymous_id`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ForgottenPerson(u64, u64);
 
 impl ForgottenPerson {
@@ -148,11 +158,18 @@ impl ForgottenPerson {
         Self(identities.user(id), identities.anonymous(id))
     }
 
-    /// Whether an event belongs to one of these people.
-    pub fn is_among(people: &[Self], event: &Event<'_>, identities: &IdentityKeys) -> bool {
-        let user = event.user_id.as_deref().map(|id| identities.user(id));
-        let anonymous = event.anonymous_id.as_deref().map(|id| identities.anonymous(id));
-        people.iter().any(|person| Some(person.0) == user || Some(person.1) == anonymous)
+    /// Returns a test of whether an event belongs to one of these people.
+    pub fn matcher(
+        people: &[Self],
+        identities: IdentityKeys,
+    ) -> impl Fn(&Event<'_>) -> bool + use<> {
+        let (users, devices): (BTreeSet<u64>, BTreeSet<u64>) =
+            people.iter().map(|person| (person.0, person.1)).unzip();
+        move |event| {
+            let (user, device) = (event.user_id.as_deref(), event.anonymous_id.as_deref());
+            user.is_some_and(|id| users.contains(&identities.user(id)))
+                || device.is_some_and(|id| devices.contains(&identities.anonymous(id)))
+        }
     }
 
     /// The hash of the id as that of a user, which is the key of their profile.
@@ -177,6 +194,81 @@ impl ForgottenPerson {
 }
 
 impl Order {
+    /// An order to delete events. `name` identifies it, and the caller says what it has to read.
+    pub fn deleting(
+        state: &MetaState,
+        number: u64,
+        name: String,
+        back: EventDeletion,
+        now_ms: i64,
+    ) -> Self {
+        let has_rows = state.settings.as_ref().is_some_and(|settings| settings.journeys.is_some());
+        Self {
+            number,
+            definitions_version: state.definitions_version(),
+            definition: MetricDefinition {
+                name,
+                event: Vec::new(),
+                dimensions: Vec::new(),
+                value: "value".to_owned(),
+                filter: Vec::new(),
+                description: String::new(),
+            },
+            is_new: false,
+            days: Vec::new(),
+            left_out: Vec::new(),
+            events: 0,
+            began_ms: now_ms,
+            ended_ms: None,
+            failure: None,
+            shards: [].into(),
+            waits: None,
+            partial_passes: [].into(),
+            lost_files: Vec::new(),
+            earlier: None,
+            repeats_ms: None,
+            is_repeated: false,
+            late: (has_rows && !back.people.is_empty()).then(|| LateEvents::Seeking([].into())),
+            overflow: [].into(),
+            back: Some(back),
+        }
+    }
+
+    /// An order to forget at least one person. Its name does not contain their ids, because the
+    /// audit log has it.
+    pub fn forgetting(
+        state: &MetaState,
+        number: u64,
+        tenant: &Tenant,
+        people: &[ForgottenPerson],
+        now_ms: i64,
+    ) -> Self {
+        let first = people.first().map(|person| person.number()).unwrap_or_default();
+        let name = match people.len().saturating_sub(1) {
+            0 => format!("people forgotten: {first}"),
+            others => format!("people forgotten: {first} and {others} others"),
+        };
+        let back = EventDeletion {
+            which: ShardEventsQuery::all(tenant.as_str()),
+            arrived_by_ms: None,
+            events: 0,
+            metrics: Vec::new(),
+            definitions: Vec::new(),
+            stays: Vec::new(),
+            people: people.to_vec(),
+        };
+        // No windows are recomputed, but an order must cover at least one day.
+        let from_ms = Grain::Day.floor(now_ms);
+        let days = vec![Days { from_ms, to_ms: from_ms + DAY_MS }];
+        Self { days, ..Self::deleting(state, number, name, back, now_ms) }
+    }
+
+    /// Marks it as a repeat of the requests of some time; see [`Self::repeats_ms`].
+    #[must_use]
+    pub fn repeating(self, time_ms: i64) -> Self {
+        Self { repeats_ms: Some(time_ms), is_repeated: true, ..self }
+    }
+
     /// The metrics to recompute.
     pub fn metrics(&self, tenant: &Tenant) -> Vec<OfMetric> {
         match &self.back {

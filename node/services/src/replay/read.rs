@@ -233,12 +233,14 @@ impl ShardEvents {
                 Ids { shard, takes, router, waits: &waits, maybe: Vec::new(), known: Vec::new() };
             (EventMatcher::new(&takes.which), ids)
         });
+        let people = takes.as_ref().map_or(&[][..], |takes| &takes.people);
+        let is_theirs = ForgottenPerson::matcher(people, *identities);
         let goes = |matcher: &mut EventMatcher<'_>,
                     DeletionScan { which, people, .. }: &DeletionScan,
                     event: &Event<'_>,
                     time_ms: i64| {
             if !people.is_empty() {
-                return ForgottenPerson::is_among(people, event, identities);
+                return is_theirs(event);
             }
             (which.from_ms..which.before.time_ms).contains(&time_ms)
                 && matcher.has_name(&event.name)

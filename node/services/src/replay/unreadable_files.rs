@@ -191,6 +191,7 @@ pub(super) mod tests {
             partial_passes: [].into(),
             lost_files: Vec::new(),
             earlier: None,
+            repeats_ms: None,
             is_repeated: false,
             late: None,
             overflow: [].into(),

@@ -98,15 +98,26 @@ async fn rows_come_back_from_a_backup_and_are_not_given_up_while_it_is_away() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_an_erasure_has_dropped_come_back_from_a_backup_without_that_person() {
     let (dir, mut node) = (tempfile::tempdir().expect("a directory"), node_with_rows(NONE).await);
-    back_up(&node, json!({"url": dir.path()})).await;
+    let order = json!({"url": dir.path(), "keep": 1});
+    back_up(&node, order.clone()).await;
     let path = damage(&mut node).await;
     forget(&node, &path).await;
-    // The latest backup has only the placeholder.
-    back_up(&node, json!({"url": dir.path()})).await;
+    // Later backups have only the placeholder, and must not displace the first.
+    for removed in [0, 1] {
+        let made = back_up(&node, order.clone()).await;
+        assert!(made["last"]["lacks_journey_rows"] == true, "{made}");
+        assert_eq!(made["outcome"]["removed"], removed, "{made}");
+    }
+    assert_eq!(node.metric("tallymesh_backup_up").await, 0.0);
     node.restart_with(|_| {}).await;
     let (code, said) = repair(&node, &[]).await;
     assert_eq!(code, 0, "{said}");
     assert_eq!((people_in_rows(&node).await, warns(&node).await), (2 * PEOPLE - 1, false));
+    let made = back_up(&node, order).await;
+    assert!(
+        made["last"]["lacks_journey_rows"] == false && made["outcome"]["removed"] == 2,
+        "{made}"
+    );
 }
 
 #[cfg(feature = "lake")]

@@ -29,6 +29,16 @@ pub struct JourneysManifest {
     blocks: Vec<BlockFileRef>,
 }
 
+/// Journey rows that a snapshot lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RowsGap {
+    /// Earliest and latest event time, UTC milliseconds.
+    pub from_ms: i64,
+    pub to_ms: i64,
+    /// The file that had them, if they can still be taken from a copy of it.
+    pub origin: Option<FileRef>,
+}
+
 impl JourneysManifest {
     pub fn files(&self) -> impl Iterator<Item = &FileRef> {
         self.files_of_rows().chain([&self.kinds, &self.outbox])
@@ -38,10 +48,14 @@ impl JourneysManifest {
         self.blocks.iter().map(|entry| &entry.file)
     }
 
-    /// The event times of rows that are lost, and that nobody has given up.
-    pub fn lost_times(&self) -> impl Iterator<Item = (i64, i64)> {
+    /// The rows that are lost, and that nobody has given up.
+    pub fn gaps(&self) -> impl Iterator<Item = RowsGap> {
         let lost = self.blocks.iter().filter(|entry| entry.is_lost && !entry.is_given_up);
-        lost.map(BlockFileRef::times)
+        lost.map(|entry| RowsGap {
+            from_ms: entry.from_ms,
+            to_ms: entry.to_ms,
+            origin: entry.origin.as_ref().map(|origin| origin.file.clone()),
+        })
     }
 
     /// Ends the hold under which a backup took the snapshot.

@@ -9,7 +9,7 @@ use tallymesh_protocol::time::rfc3339;
 
 use super::{CopyAudit, FILES_ADVICE, HISTORY_ADVICE, ROWS_ADVICE, Unknown};
 use crate::files::{ImmutableFiles, ShardFiles};
-use crate::journeys::JourneysManifest;
+use crate::journeys::{JourneysManifest, RowsGap};
 use crate::shard::snapshot::manifest::Manifest;
 
 /// Adds the results for the files of `manifest` to `found`. A file that a later snapshot has
@@ -45,7 +45,8 @@ pub(super) fn verify(
         layer.items += items;
         layer.bytes += bytes;
     }
-    for (from_ms, to_ms) in manifest.journeys.iter().flat_map(JourneysManifest::lost_times) {
+    for RowsGap { from_ms, to_ms, .. } in manifest.journeys.iter().flat_map(JourneysManifest::gaps)
+    {
         let (from, to) = (rfc3339(from_ms), rfc3339(to_ms));
         let what = format!("some journey rows between {from} and {to} are lost");
         found.differences.push(Difference::of_all(Layer::Warm, what, ROWS_ADVICE));

@@ -12,6 +12,7 @@ use tallymesh_protocol::shard_settings::ShardSettings;
 use super::manifest::Manifest;
 use crate::StorageError;
 use crate::files::{FileRef, ShardFiles};
+pub use crate::journeys::RowsGap;
 use crate::raw::RawFileRef;
 
 /// The name that error messages use, because this manifest has no path.
@@ -39,6 +40,7 @@ pub struct SnapshotContents {
     /// Files in the object store of the cluster.
     pub stored: Vec<HistoryFile>,
     pub extent: Extent,
+    pub lost_rows: Vec<RowsGap>,
 }
 
 /// Roughly how much data a snapshot has, and how far back that reaches.
@@ -111,6 +113,7 @@ impl SnapshotContents {
             stored: stored.collect(),
             files,
             extent: Extent::of(&manifest),
+            lost_rows: manifest.journeys.iter().flat_map(|rows| rows.gaps()).collect(),
         })
     }
 }

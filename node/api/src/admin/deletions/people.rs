@@ -1,29 +1,32 @@
 //! `/v1/events/forget` and `DELETE /v1/users/{user}` forget people. What was counted of their
-//! events stays.
+//! events stays. `/v1/events/forget-again` repeats earlier requests.
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::IDENTITY_BYTES_MAX;
-use tallymesh_protocol::query::events::ShardEventsQuery;
-use tallymesh_protocol::replay::Days;
-use tallymesh_protocol::time::{DAY_MS, Grain};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
+use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::{Deletion, all_can, bad, order_of, told};
+use super::{Deletion, all_can, bad, told};
 use crate::caller::Caller;
 use crate::clickhouse::{fleet, queue_erasure};
 use crate::openapi::TakeBackProblems;
 use crate::replay::forgotten;
-use crate::replay::order::{self, EventDeletion, ForgottenPerson};
+use crate::replay::order::erasures::Erasures;
+use crate::replay::order::{self, ForgottenPerson, Order, PEOPLE_MAX};
 use crate::{App, AppState, HttpProblem, json_body};
 
 pub(super) fn router() -> OpenApiRouter<AppState> {
-    OpenApiRouter::new().routes(routes!(forget_one)).routes(routes!(forget))
+    OpenApiRouter::new()
+        .routes(routes!(forget_one))
+        .routes(routes!(forget))
+        .routes(routes!(forget_again))
 }
 
 /// A request to forget the same people within this time is a retry, and joins the running deletion.
@@ -33,8 +36,6 @@ const REPEATS_MAX: usize = 8;
 /// Number of names for requests that begin with the same person. Failed requests keep theirs, and so
 /// do finished ones for other people.
 const NAMES_MAX: usize = 2 * (REPEATS_MAX + order::BACK_KEPT_MAX);
-/// Maximum number of people in one request.
-const PEOPLE_MAX: usize = 1_000;
 
 /// The people to forget.
 #[derive(Deserialize, ToSchema)]
@@ -44,6 +45,31 @@ struct People {
     /// Ids of the people, as in `user_id` or `anonymous_id` of their events.
     #[schema(min_items = 1, max_items = 1_000)]
     users: Vec<String>,
+}
+
+/// Which requests to repeat.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ForgetAgainRequest {
+    /// Those that had not ended before this time, written like `from` in a query.
+    #[schema(example = "2026-03-01T08:00:00Z")]
+    since: String,
+    /// Only count the people.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// The people who are forgotten again.
+#[derive(Serialize, ToSchema)]
+struct ForgottenAgain {
+    /// Their number.
+    people: usize,
+    /// The deletions, one for each 1,000 people. Empty for a dry run.
+    data: Vec<Deletion>,
+    /// Set if some of the requests are no longer known, and so are not repeated. They had all ended
+    /// by this time.
+    #[schema(required, format = DateTime)]
+    unknown_until: Option<String>,
 }
 
 /// Forget a person
@@ -95,6 +121,50 @@ async fn forget(
     Ok(Json(forget_all(&app, &caller, &users).await?))
 }
 
+/// Forget people again
+///
+/// Repeats earlier requests to forget people, without their ids. Use it after events were sent
+/// again, as after a restore. Like a new request, it deletes everything that these people have sent
+/// until now. The cluster knows a tenant's last 1,000 requests, or fewer if they are large.
+#[utoipa::path(
+    post,
+    path = "/v1/events/forget-again",
+    operation_id = "forget_users_again",
+    tag = "ingest",
+    request_body = ForgetAgainRequest,
+    responses(
+        (status = 200, description = "The deletions that have begun.", body = ForgottenAgain),
+        TakeBackProblems
+    ))]
+async fn forget_again(
+    State(app): State<AppState>,
+    caller: Caller,
+    body: Body,
+) -> Result<Json<ForgottenAgain>, HttpProblem> {
+    let ForgetAgainRequest { since, dry_run } = json_body(body).await?;
+    let since_ms = time_of(since, app.now_ms()).map_err(|problem| problem.field("since"))?;
+    app.router.prepare_change().await?;
+    all_can(&app)?;
+    let erasures = Erasures::of(app.router.agreed().state(), &caller.tenant);
+    let (people, mut data) = (erasures.people_since(since_ms), Vec::new());
+    if !dry_run && !people.is_empty() {
+        // Only once, or a retry would fill the queue with the same first people again.
+        check_room(&app, &caller, &people)?;
+        for some in people.chunks(PEOPLE_MAX) {
+            let order = order_for(&app, &caller, some).repeating(since_ms);
+            data.push(begin(&app, &caller, order).await?);
+        }
+    }
+    let unknown_until = erasures.dropped_until_ms.filter(|ms| *ms >= since_ms).map(rfc3339);
+    Ok(Json(ForgottenAgain { people: people.len(), data, unknown_until }))
+}
+
+fn time_of(text: String, now_ms: i64) -> Result<i64, Problem> {
+    let pairs = [("metric", "*".to_owned()), ("from", text)];
+    let query = MetricQuery::parse(&QueryParams::from_pairs(pairs)?)?;
+    Ok(query.period.at(now_ms, &query.zone)?.from_ms)
+}
+
 async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Deletion, Problem> {
     // The shards come first, so that trouble with ClickHouse cannot keep anybody's events here.
     let deletion = forget_here(app, caller, users).await?;
@@ -105,7 +175,9 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
 }
 
 async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Deletion, Problem> {
-    let first = users.first().ok_or_else(|| bad("users", "name somebody"))?;
+    if users.is_empty() {
+        return Err(bad("users", "name somebody"));
+    }
     if users.len() > PEOPLE_MAX {
         return Err(bad("users", format!("{} people: at most {PEOPLE_MAX} at once", users.len()))
             .limit(PEOPLE_MAX as u64));
@@ -120,33 +192,46 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let identities = app.router.agreed().identities(&caller.tenant).ok_or_else(gone)?;
     let people: Vec<ForgottenPerson> =
         users.iter().map(|user| ForgottenPerson::new(user, &identities)).collect();
-    if !forgotten::has_room(app.router.agreed().state(), &caller.tenant, &people) {
+    check_room(app, caller, &people)?;
+    for user in users {
+        app.ingest.forget_profile(caller, user).await?;
+    }
+    begin(app, caller, order_for(app, caller, &people)).await
+}
+
+fn order_for(app: &App, caller: &Caller, people: &[ForgottenPerson]) -> Order {
+    let (agreed, number) = (app.router.agreed(), app.ids.next() as u64);
+    Order::forgetting(agreed.state(), number, &caller.tenant, people, app.now_ms())
+}
+
+fn is_retry(app: &App, running: &Order, people: &[ForgottenPerson]) -> bool {
+    running.people() == people && app.now_ms() - running.began_ms < RETRY_WITHIN_MS
+}
+
+fn check_room(app: &App, caller: &Caller, people: &[ForgottenPerson]) -> Result<(), Problem> {
+    let agreed = app.router.agreed();
+    if !forgotten::has_room(agreed.state(), &caller.tenant, people) {
         let detail = "too many requests to forget people have failed: repeat these first; \
                       `tallymesh health` lists them";
         return Err(Problem::new(ErrorCode::Overloaded, detail));
     }
-    let is_retry = |order: &order::Order| {
-        order.people() == people && app.now_ms() - order.began_ms < RETRY_WITHIN_MS
-    };
-    if !order::running(app.router.agreed().state()).iter().any(|(_, order)| is_retry(order)) {
-        order::check_queue(app.router.agreed().state(), &caller.tenant)?;
+    if order::running(agreed.state()).iter().any(|(_, order)| is_retry(app, order, people)) {
+        return Ok(());
     }
-    for user in users {
-        app.ingest.forget_profile(caller, user).await?;
-    }
-    // The audit log does not contain the names of the people.
-    let others =
-        if users.len() > 1 { format!(" and {} others", users.len() - 1) } else { String::new() };
-    let name =
-        format!("people forgotten: {}{others}", ForgottenPerson::new(first, &identities).number());
+    order::check_queue(agreed.state(), &caller.tenant)
+}
+
+/// Publishes an order under a free name, unless it only retries a running one.
+async fn begin(app: &App, caller: &Caller, mut new: Order) -> Result<Deletion, Problem> {
     // A running deletion leaves the events that have arrived since it began.
+    let name = new.definition.name.clone();
     let names = (2..=NAMES_MAX).map(|repeat| format!("{name} ({repeat})"));
     let (mut free, mut repeats) = (None, 0);
     for name in std::iter::once(name.clone()).chain(names) {
         let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
         match known {
             Some(order) if order.is_running() => {
-                if is_retry(&order) {
+                if is_retry(app, &order, new.people()) {
                     return told(app, &order);
                 }
                 repeats += 1;
@@ -154,30 +239,16 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
             // Only its order says that the people of a failed request are still to be forgotten.
             Some(order) if order.failure.is_some() => {}
             // A shard that is set back has to repeat it.
-            Some(order) if order.people() != people => {}
+            Some(order) if order.people() != new.people() => {}
             _ => _ = free.get_or_insert(name),
         }
     }
     let busy = "these people are being forgotten already: repeat the request when that is over";
-    let name = free
+    new.definition.name = free
         .filter(|_| repeats < REPEATS_MAX)
         .ok_or_else(|| Problem::new(ErrorCode::Overloaded, busy))?;
-    let today_ms = Grain::Day.floor(app.now_ms());
-    let which = ShardEventsQuery::all(caller.tenant.as_str());
-    let back = EventDeletion {
-        which,
-        arrived_by_ms: None,
-        events: 0,
-        metrics: Vec::new(),
-        definitions: Vec::new(),
-        stays: Vec::new(),
-        people,
-    };
-    // No windows are recomputed, but the job must cover at least one day.
-    let days = vec![Days { from_ms: today_ms, to_ms: today_ms + DAY_MS }];
-    let order = order_of(app, caller, name, Vec::new(), days, 0, back);
-    order::begin(&app.router, &caller.author(), &caller.tenant, &order)
+    order::begin(&app.router, &caller.author(), &caller.tenant, &new)
         .await
         .map_err(|why| bad("users", why))?;
-    told(app, &order)
+    told(app, &new)
 }

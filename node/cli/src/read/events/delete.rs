@@ -35,6 +35,9 @@ const WAIT_MS_MAX: u64 = 10_000;
   Forget a user at their request:
     tallymesh events delete --user ada
 
+  Forget users again, after their old events were resent:
+    tallymesh events delete --forgotten-since 2026-03-01
+
 All metrics are recomputed without the removed events, and their ids are forgotten, so corrected \
                         events with the same ids will be counted. This cannot be undone.
 
@@ -50,7 +53,7 @@ pub struct DeleteArgs {
     #[arg(
         long,
         value_name = "TIME",
-        required_unless_present_any = ["import", "user"],
+        required_unless_present_any = ["import", "user", "forgotten_since"],
         allow_hyphen_values = true
     )]
     from: Option<String>,
@@ -68,6 +71,13 @@ pub struct DeleteArgs {
         conflicts_with_all = ["import", "event", "from", "to", "filter", "dry_run"]
     )]
     user: Vec<String>,
+    /// Repeat all requests to forget users since this time, including for their newer events
+    #[arg(
+        long,
+        value_name = "TIME",
+        conflicts_with_all = ["import", "event", "from", "to", "filter", "user"]
+    )]
+    forgotten_since: Option<String>,
     /// Only show how many events would be removed
     #[arg(long)]
     dry_run: bool,
@@ -86,9 +96,9 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
     let show = |deletion: &Value| {
         if is_table { print_text(&describe(deletion)) } else { print_json(deletion) }
     };
-    let post = async |path: &str, body: Value| -> Result<Value, CliError> {
-        client.json(client.send(client.request(Method::POST, path).json(&body)).await?).await
-    };
+    if let Some(since) = &args.forgotten_since {
+        return forget_again(&client, since, &args).await;
+    }
     if !args.user.is_empty() {
         if !args.yes {
             confirm(&format!(
@@ -111,7 +121,7 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
         })
     };
     if args.dry_run || !args.yes {
-        let planned = post("/v1/events/delete", asked(true)).await?;
+        let planned = post(&client, "/v1/events/delete", asked(true)).await?;
         if args.dry_run {
             return show(&planned);
         }
@@ -124,7 +134,7 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
             .unwrap_or_default();
         confirm(&format!("{events}{of} will be deleted for good, and all metrics recomputed."))?;
     }
-    let begun = post("/v1/events/delete", asked(false)).await?;
+    let begun = post(&client, "/v1/events/delete", asked(false)).await?;
     let days = begun["days"].clone();
     let mut done = follow(&client, begun).await?;
     // A user who was asked to confirm has just seen the list of days, so it is not repeated.
@@ -132,6 +142,48 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
         done["days"] = days;
     }
     show(&done)
+}
+
+async fn post(client: &Client, path: &str, body: Value) -> Result<Value, CliError> {
+    client.json(client.send(client.request(Method::POST, path).json(&body)).await?).await
+}
+
+/// Repeats requests to forget people. Fails in the end if the cluster no longer knows them all.
+async fn forget_again(client: &Client, since: &str, args: &DeleteArgs) -> Result<(), CliError> {
+    let ask = |dry_run: bool| {
+        post(client, "/v1/events/forget-again", json!({"since": since, "dry_run": dry_run}))
+    };
+    let people = |answer: &Value| match &answer["people"] {
+        count if *count == 1 => "1 person".to_owned(),
+        count => format!("{} people", grouped(&count.to_string())),
+    };
+    let mut answer = ask(true).await?;
+    let said = if answer["people"] == 0 {
+        format!("No request to forget people is on record since {since}.\n")
+    } else if args.dry_run {
+        format!("{} would be forgotten again.\n", people(&answer))
+    } else {
+        if !args.yes {
+            confirm(&format!(
+                "All events and profiles of {} will be deleted for good, including those from \
+                 after they were forgotten.",
+                people(&answer)
+            ))?;
+        }
+        answer = ask(false).await?;
+        let mut events = 0;
+        for deletion in answer["data"].as_array_mut().into_iter().flatten() {
+            *deletion = follow(client, deletion.take()).await?;
+            events += deletion["events"].as_u64().unwrap_or_default();
+        }
+        format!("Forgot {} again, and deleted {}.\n", people(&answer), event_count(&events.into()))
+    };
+    if args.output.format == Format::Table { print_text(&said) } else { print_json(&answer) }?;
+    answer["unknown_until"].as_str().map_or(Ok(()), |until| {
+        Err(CliError::Failed(format!(
+            "some requests until {until} are no longer known: repeat those with --user"
+        )))
+    })
 }
 
 /// Asks to forget people, and waits while the queue is full. Other deletions do not wait, because a

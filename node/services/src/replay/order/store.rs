@@ -13,7 +13,7 @@ use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::room::{self, Stored};
-use super::{ForgottenPerson, Order, Stage};
+use super::{ForgottenPerson, Order, Stage, erasures};
 use crate::documents::doubts::{self, Deleted, Doubts};
 
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
@@ -110,6 +110,19 @@ pub fn resume(
         state.apply(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?)?;
     }
     Ok(())
+}
+
+/// Adds an order to restored metadata. It replaces no other, so its name may get a number.
+///
+/// # Errors
+/// The metadata state refuses the change.
+pub fn add_to(state: &mut MetaState, tenant: &Tenant, mut order: Order) -> Result<(), String> {
+    let (name, mut repeat) = (order.definition.name.clone(), 1);
+    while state.documents.get(tenant.as_str(), REPLAYS, &order.definition.name).is_some() {
+        repeat += 1;
+        order.definition.name = format!("{name} ({repeat})");
+    }
+    state.apply(command(tenant, 0, &order.definition.name, Some(&order), order.began_ms)?)
 }
 
 /// The commands that have shards repeat their part in the orders that they may have forgotten.
@@ -284,15 +297,20 @@ async fn forget_oldest(router: &ShardRouter, replaced: (&Tenant, &str)) -> Resul
     Ok(())
 }
 
-/// Adds what finished orders have deleted to the tenant's [`Doubts`], before they are replaced or
-/// removed. A failure stops nothing, because people must be forgotten in any case.
+/// Adds what finished orders have deleted to the tenant's [`erasures`] and [`Doubts`], before they
+/// are replaced or removed. A failure stops nothing, because people must be forgotten in any case.
 async fn remember(router: &ShardRouter, tenant: &Tenant, names: &[&str]) {
     let agreed = router.agreed();
+    let orders = names.iter().filter_map(|name| find(agreed.state(), tenant, name));
+    let kept = erasures::keep(router, agreed.state(), tenant, orders.collect()).await;
+    if let Err(error) = &kept {
+        tracing::warn!(%tenant, error, "cannot keep a request to forget people for repeating it");
+    }
     let change = |doubts: &mut Doubts| {
         for order in names.iter().filter_map(|name| find(agreed.state(), tenant, name)) {
             let (Some(back), Some(ended_ms)) = (&order.back, order.ended_ms) else { continue };
             if !back.people.is_empty() {
-                doubts.forgotten_ms = doubts.forgotten_ms.max(Some(order.reaches_ms()));
+                doubts.add_forgotten(order.reaches_ms(), kept.is_ok());
                 continue;
             }
             for &days in &order.days {

@@ -1,0 +1,205 @@
+//! People who were forgotten after a backup stay forgotten when it is restored.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
+use tallymesh_node::replay::order;
+use tallymesh_protocol::time::{HOUR_MS, rfc3339};
+
+use super::{at, back_up, bring};
+use crate::http::admin::fleet::{fleet_with, stop};
+use crate::http::harness::{ForwardClock, TestNode, in_time, pause, run_command};
+use crate::http::process::program;
+
+const ALL: [&str; 3] = ["ada", "bob", "eve"];
+
+async fn send(node: &TestNode, users: &[&str]) {
+    for user in users {
+        assert!(
+            node.post_json("/v1/events", &json!({"event": "a", "user_id": user})).await.is_ok()
+        );
+        let profile = json!({"plan": "pro"});
+        assert!(node.put_json(&format!("/v1/profiles/{user}"), &profile).await.is_ok());
+    }
+}
+
+async fn forget(node: &TestNode, user: &str) {
+    let done = node.take_back("/v1/events/forget", json!({"users": [user]})).await;
+    assert_eq!(done["state"], "done");
+}
+
+async fn settle(node: &TestNode) {
+    in_time("all deletions", async {
+        while node.get("/v1/events/deletions").await.body.to_string().contains("running") {
+            pause().await;
+        }
+    })
+    .await;
+}
+
+/// Asserts who has events, a profile and journey rows, once all deletions have ended.
+async fn assert_known(node: &TestNode, expected: &[&str]) {
+    settle(node).await;
+    for user in ALL {
+        let events = node.get(&format!("/v1/events?user={user}")).await.body;
+        let has_profile = node.get(&format!("/v1/profiles/{user}")).await.is_ok();
+        let is_known = expected.contains(&user);
+        assert_eq!((events["data"] != json!([]), has_profile), (is_known, is_known), "{user}");
+    }
+    let funnel = node.get("/v1/query?metric=a&agg=people&range=1d").await.body;
+    assert_eq!(funnel["data"][0]["values"]["people"], expected.len(), "{funnel}");
+}
+
+fn requests(place: &Path) -> Vec<PathBuf> {
+    let list = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let all = list(place.join("erasures")).flat_map(|cluster| list(cluster.path()));
+    all.map(|file| file.path()).filter(|path| !path.to_string_lossy().contains('#')).collect()
+}
+
+async fn until_written(place: &Path, count: usize) {
+    in_time("the requests beside the backups", async {
+        while requests(place).len() != count {
+            pause().await;
+        }
+    })
+    .await;
+}
+
+/// Restores with the command line, and starts the node there. Returns what the command said.
+async fn restore(node: &mut TestNode, place: &Path, dir: &str, words: &[&str]) -> String {
+    let (mut command, dir) = (tokio::process::Command::from(program()), node.dir().join(dir));
+    command.arg("restore").arg(place).arg("--data-dir").arg(&dir);
+    command.args(["--set=cluster.shards=4", "--set=dedup.memory=16MiB"]).args(words);
+    let output = in_time("a restore", command.output()).await.expect("runs");
+    assert!(output.status.success(), "{output:?}");
+    let config = at(node, &dir);
+    node.restart_with(|own| *own = config).await;
+    String::from_utf8(output.stdout).expect("is text")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_forgets_people_again_and_so_does_a_command_after_their_events_were_resent() {
+    let mut node = TestNode::start().await;
+    let place = node.dir().join("backups");
+    // This person has come back, so the request must not be repeated.
+    forget(&node, "eve").await;
+    send(&node, &ALL).await;
+    let since = back_up(&node, json!({"url": place})).await["last"]["made"].take();
+    node.restart_with(|_| {}).await;
+    forget(&node, "ada").await;
+    until_written(&place, 2).await;
+
+    let said = restore(&mut node, &place, "undone", &["--with-forgotten-people"]).await;
+    assert!(said.contains("are back, as you requested"), "{said}");
+    assert_known(&node, &ALL).await;
+
+    let said = restore(&mut node, &place, "restored", &[]).await;
+    assert!(said.contains("forgets 1 person again") && !said.contains("Warning"), "{said}");
+    assert_known(&node, &["bob", "eve"]).await;
+    let counted = node.get("/v1/query?metric=a&range=1d").await.body;
+    assert_eq!(counted["data"][0]["values"]["count"], 3, "what was counted stays");
+
+    send(&node, &["ada"]).await;
+    let words = ["events", "delete", "--forgotten-since", since.as_str().expect("a time")];
+    assert_eq!(run_command(&[&words[..], &["--dry-run"]].concat(), &node.url("")).await.0, 0);
+    assert_ne!(run_command(&words, &node.url("")).await.0, 0, "nobody has confirmed it");
+    settle(&node).await;
+    assert!(node.get("/v1/profiles/ada").await.is_ok());
+    let later = rfc3339(node.node().app().now_ms());
+    assert_eq!(run_command(&[&words[..], &["--yes"]].concat(), &node.url("")).await.0, 0);
+    assert_known(&node, &["bob", "eve"]).await;
+    let planned = json!({"since": later, "dry_run": true});
+    let planned = node.post_json("/v1/events/forget-again", &planned).await.body;
+    assert_eq!(planned["people"], 0, "a repeat does not make a request recent");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_wait_for_a_place_that_is_away_even_if_their_orders_are_gone() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [place, away] = ["backups", "away"].map(|name| dir.path().join(name));
+    let url = place.display().to_string();
+    let mut node = TestNode::start_with(|config| config.backup.url = url).await;
+    send(&node, &ALL).await;
+    back_up(&node, json!({})).await;
+    // An empty directory is what remains of a volume that is not mounted.
+    std::fs::rename(&place, &away).expect("moves");
+    std::fs::create_dir(&place).expect("makes");
+    forget(&node, "ada").await;
+    // Fifty more requests would remove it, too.
+    let name = node.get("/v1/events/deletions").await.body["data"][0]["name"].take();
+    let (router, name) = (node.node().app().router.clone(), name.as_str().expect("a name"));
+    let removed = order::remove(&router, &Default::default(), &Default::default(), name).await;
+    assert_eq!(removed, Ok(true));
+    drop(router);
+    assert_eq!(node.get("/v1/events/deletions").await.body["data"], json!([]));
+    node.until("tallymesh_backup_up", |up| up == 0.0).await;
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("may bring forgotten people back"), "{warnings}");
+
+    std::fs::rename(&away, &place).expect("moves");
+    node.until("tallymesh_backup_up", |up| up == 1.0).await;
+    restore(&mut node, &place, "restored", &[]).await;
+    assert_known(&node, &["bob", "eve"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_outlast_a_change_of_key_and_go_with_the_last_backup_that_needs_them() {
+    let (clock, dir) = (ForwardClock::new(), tempfile::tempdir().expect("a directory"));
+    let (key, place) = (dir.path().join("key"), dir.path().join("backups"));
+    std::fs::write(&key, "1".repeat(64)).expect("writes");
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |_| {}).await;
+    send(&node, &ALL).await;
+    let first = back_up(&node, json!({"url": place})).await["last"]["id"].take();
+    node.restart_with(|config| config.backup.key_file = key.display().to_string()).await;
+    forget(&node, "ada").await;
+    clock.advance(2 * HOUR_MS);
+    back_up(&node, json!({"url": place})).await;
+    let written = requests(&place);
+    let content = std::fs::read_to_string(&written[0]).expect("reads");
+    assert!(serde_json::from_str::<Vec<[u64; 2]>>(&content).is_ok(), "only hashes: {content}");
+    assert!(!written[0].to_string_lossy().contains("default"), "{written:?}");
+
+    let original = node.config.clone();
+    let words = ["--backup", first.as_str().expect("an id")];
+    let said = restore(&mut node, &place, "restored", &words).await;
+    assert!(said.contains("forgets 1 person again"), "{said}");
+
+    node.restart_with(|config| *config = original).await;
+    let made = back_up(&node, json!({"url": place, "keep": 2})).await;
+    assert_eq!(
+        (&made["outcome"]["removed"], &made["outcome"]["warning"]),
+        (&json!(1), &Value::Null)
+    );
+    assert!(requests(&place).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fleet_writes_requests_while_the_node_that_made_the_backup_is_down() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (place, url) =
+        (dir.path().join("backups"), dir.path().join("backups").display().to_string());
+    let mut nodes =
+        fleet_with(|_| Machine::this_one(), |_, config| config.backup.url.clone_from(&url)).await;
+    send(&nodes[0], &ALL).await;
+    back_up(&nodes[0], json!({})).await;
+    nodes[0].stop().await;
+    in_time("a request", async {
+        while !nodes[1].post_json("/v1/events/forget", &json!({"users": ["bob"]})).await.is_ok() {
+            pause().await;
+        }
+    })
+    .await;
+    until_written(&place, 1).await;
+    stop(&mut nodes[1..]).await;
+
+    let mut node = TestNode::start_with(|config| {
+        config.cluster.shards = nodes[0].config.cluster.shards;
+    })
+    .await;
+    let config = at(&node, &dir.path().join("restored"));
+    bring(&node, &place, &config).await.expect("restored");
+    node.restart_with(|own| *own = config).await;
+    assert_known(&node, &["ada", "eve"]).await;
+}
