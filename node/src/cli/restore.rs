@@ -201,26 +201,25 @@ fn about_forgotten(forgotten: Option<&Forgotten>, made_ms: i64) -> String {
     };
     let mut lines = Vec::new();
     if let Some(last_ms) = last_ms {
-        let names = Vec::from_iter(tenants.iter().map(Tenant::as_str)).join(", ");
-        let how = if *tenants == [Tenant::default()] {
-            String::new()
-        } else {
-            format!(" with a key of each tenant ({names})")
-        };
         lines.push(format!(
             "Once started, the node forgets {} again, as requested since the backup. The last \
              request on record is from {}: repeat any later ones.",
             people(*queued),
             rfc3339(*last_ms)
         ));
+    } else {
+        let none = "No request to forget people is on record since the backup.";
+        lines.push(format!("{none} If there were any, repeat them."));
+    }
+    if !tenants.is_empty() {
+        let names = Vec::from_iter(tenants.iter().map(Tenant::as_str)).join(", ");
+        let is_default = tenants.iter().eq([&Tenant::default()]);
+        let how = if is_default { "" } else { &format!(" with a key of each tenant ({names})") };
         lines.push(format!(
             "If you resend events, run this afterwards{how}: tallymesh events delete \
              --forgotten-since {}",
             rfc3339(made_ms)
         ));
-    } else {
-        let none = "No request to forget people is on record since the backup.";
-        lines.push(format!("{none} If there were any, repeat them."));
     }
     if let Some(until_ms) = gap_until_ms {
         lines.push(format!(

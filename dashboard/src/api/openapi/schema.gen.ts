@@ -4076,7 +4076,7 @@ export interface components {
             people: number;
             /**
              * Format: date-time
-             * @description Set if some of the requests are no longer known, and so are not repeated. They had all ended
+             * @description Set if some of the requests are no longer known, and so are not repeated. They had all begun
              *     by this time.
              */
             unknown_until: string | null;

@@ -65,8 +65,8 @@ pub struct Later {
     pub people: BTreeMap<Tenant, BTreeSet<ForgottenPerson>>,
     /// When the last of these requests began, UTC milliseconds.
     pub last_ms: Option<i64>,
-    /// Set if some requests up to this time were not written, or are damaged.
-    pub gap_until_ms: Option<i64>,
+    /// The tenants of which some requests were not written or are damaged, with their last time.
+    pub gaps: BTreeMap<Tenant, i64>,
 }
 
 /// The requests of one cluster in one place.
@@ -102,17 +102,22 @@ impl<'a> ErasureLog<'a> {
         for (tenant, record) in &state.tenants {
             let (Erasures { known, dropped_until_ms }, tag) =
                 (Erasures::of(state, tenant), tag(record));
-            let own = there.iter().filter(|name| name.tenant == tag);
-            let written_ms = own.map(|name| name.at_ms).fold(from_ms, i64::max);
-            let gap = dropped_until_ms.filter(|until_ms| *until_ms > written_ms);
+            let is_past_all = |until_ms: &i64, there: &BTreeSet<Name>| {
+                let own = there.iter().filter(|name| name.tenant == tag);
+                *until_ms > own.map(|name| name.at_ms).fold(from_ms, i64::max)
+            };
+            if dropped_until_ms.is_some_and(|until_ms| is_past_all(&until_ms, there)) {
+                // Other nodes may have written them.
+                there.append(&mut self.names().await?);
+            }
+            let gap = dropped_until_ms.filter(|until_ms| is_past_all(until_ms, there));
             let gap = gap.map(|at_ms| Name { tenant: tag, at_ms, digest: GAP.to_owned() });
             let recent = known.iter().filter(|erasure| erasure.began_ms >= from_ms);
             let requests = recent.map(|erasure| object(tag, erasure.began_ms, &erasure.people));
             // In this order, an interruption cannot hide that something is missing.
-            for (name, content) in Vec::from_iter(gap.map(|gap| (gap, Bytes::new())))
-                .into_iter()
-                .chain(Vec::from_iter(requests))
-            {
+            let all =
+                Vec::from_iter(gap.map(|gap| (gap, Bytes::new())).into_iter().chain(requests));
+            for (name, content) in all {
                 if !there.contains(&name) {
                     self.place.write(&self.path(&name), content).await?;
                     there.insert(name);
@@ -156,7 +161,7 @@ impl<'a> ErasureLog<'a> {
             let mut reading = futures::stream::iter(reading).buffered(OBJECTS_AT_ONCE);
             while let Some((at_ms, people)) = reading.try_next().await? {
                 let Some(mut people) = people else {
-                    later.gap_until_ms = later.gap_until_ms.max(Some(at_ms));
+                    later.gaps.insert(tenant.clone(), at_ms);
                     continue;
                 };
                 // A request replaces the order of an earlier one for the same people.
@@ -191,7 +196,8 @@ mod tests {
         let of = |(name, all): &(&str, &[u64])| {
             (tenant(name), all.iter().copied().map(person).collect())
         };
-        Later { people: people.iter().map(of).collect(), last_ms: Some(last_ms), gap_until_ms }
+        let gaps = gap_until_ms.map(|until_ms| (tenant("default"), until_ms)).into_iter().collect();
+        Later { people: people.iter().map(of).collect(), last_ms: Some(last_ms), gaps }
     }
 
     #[tokio::test]
@@ -231,6 +237,8 @@ mod tests {
                     write(&log, &state).await;
                 }
             }
+            // This node has been away, and last saw an empty place.
+            log.write(&state, 0, &mut BTreeSet::new()).await.unwrap();
             let expected = later(&[("default", &Vec::from_iter(first..=6))], 60, gap_until_ms);
             assert_eq!(log.since(&backup, 5).await, Ok(expected));
             assert_eq!(log.since(&state, 65).await, Ok(Later::default()));

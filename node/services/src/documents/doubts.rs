@@ -69,7 +69,7 @@ impl Doubts {
         document.and_then(|document| document.parsed::<Self>()).unwrap_or_default()
     }
 
-    /// The time by which all requests to forget people had ended whose people are no longer known.
+    /// The time by which all requests to forget people had begun whose people are no longer known.
     pub fn dropped_until_ms(&self) -> Option<i64> {
         self.dropped_ms.or(self.forgotten_ms).filter(|until_ms| *until_ms > i64::MIN)
     }
@@ -81,8 +81,8 @@ impl Doubts {
     }
 
     /// Notes that the people of a request are no longer known.
-    pub fn add_dropped(&mut self, ended_ms: i64) {
-        self.dropped_ms = self.dropped_until_ms().max(Some(ended_ms));
+    pub fn add_dropped(&mut self, began_ms: i64) {
+        self.dropped_ms = self.dropped_until_ms().max(Some(began_ms));
     }
 
     /// Whether it is unknown which events had arrived by a time.

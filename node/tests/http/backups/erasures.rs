@@ -112,6 +112,13 @@ async fn a_restore_forgets_people_again_and_so_does_a_command_after_their_events
     let planned = json!({"since": later, "dry_run": true});
     let planned = node.post_json("/v1/events/forget-again", &planned).await.body;
     assert_eq!(planned["people"], 0, "a repeat does not make a request recent");
+
+    forget(&node, "bob").await;
+    let since = node.get("/v1/events/deletions").await.body["data"][0]["ended"].take();
+    assert!(node.post_json("/v1/events/forget-again", &json!({"since": later})).await.is_ok());
+    settle(&node).await;
+    let again = node.post_json("/v1/events/forget-again", &json!({"since": since})).await;
+    assert_eq!(again.body["people"], 1, "nor does it make one older");
 }
 
 #[tokio::test(flavor = "multi_thread")]

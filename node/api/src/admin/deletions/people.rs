@@ -66,7 +66,7 @@ struct ForgottenAgain {
     people: usize,
     /// The deletions, one for each 1,000 people. Empty for a dry run.
     data: Vec<Deletion>,
-    /// Set if some of the requests are no longer known, and so are not repeated. They had all ended
+    /// Set if some of the requests are no longer known, and so are not repeated. They had all begun
     /// by this time.
     #[schema(required, format = DateTime)]
     unknown_until: Option<String>,
@@ -231,7 +231,7 @@ async fn begin(app: &App, caller: &Caller, mut new: Order) -> Result<Deletion, P
         let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
         match known {
             Some(order) if order.is_running() => {
-                if is_retry(app, &order, new.people()) {
+                if is_retry(app, &order, new.people()) && order.repeats_ms == new.repeats_ms {
                     return told(app, &order);
                 }
                 repeats += 1;
@@ -240,6 +240,8 @@ async fn begin(app: &App, caller: &Caller, mut new: Order) -> Result<Deletion, P
             Some(order) if order.failure.is_some() => {}
             // A shard that is set back has to repeat it.
             Some(order) if order.people() != new.people() => {}
+            // A repeat may count as earlier than the request, so it cannot stand in for it.
+            Some(_) if new.repeats_ms.is_some() => {}
             _ => _ = free.get_or_insert(name),
         }
     }

@@ -48,7 +48,7 @@ impl Erasure {
 pub struct Erasures {
     /// Sorted by their start. One may be there twice while its order is being removed.
     pub known: Vec<Arc<Erasure>>,
-    /// Set if there were others, which had all ended by this time, UTC milliseconds.
+    /// Set if there were others, which had all begun by this time, UTC milliseconds.
     pub dropped_until_ms: Option<i64>,
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn keep(
 }
 
 /// Drops the oldest requests that would exceed a limit, and adds those of finished `orders`. A
-/// document has the end of its request as its time.
+/// document has the start of its request as its time.
 fn changes(state: &MetaState, tenant: &Tenant, orders: &[Order]) -> Vec<DocumentChange> {
     let change = |tenant: &Tenant, name, from, body, at_ms| {
         let (tenant, kind) = (tenant.clone(), KIND.to_owned());
@@ -105,7 +105,7 @@ fn changes(state: &MetaState, tenant: &Tenant, orders: &[Order]) -> Vec<Document
     for order in orders.iter().filter(|order| !order.is_running()) {
         let Some(erasure) = Erasure::of(order) else { continue };
         let (name, body) = (format!("{:016x}", order.number), json!(erasure).to_string());
-        added.push(change(tenant, name, 0, Some(Arc::<str>::from(body)), erasure.ended_ms));
+        added.push(change(tenant, name, 0, Some(Arc::<str>::from(body)), erasure.began_ms));
     }
     if added.is_empty() {
         return added;
@@ -152,13 +152,13 @@ pub(crate) mod tests {
         MetaState { tenants: tenants.into(), ..MetaState::default() }
     }
 
-    /// Adds a request that began and ended at a time, and whose order is gone.
+    /// Adds a request that began at a time and took 100 ms, and whose order is gone.
     pub(crate) fn forget(state: &mut MetaState, of: &str, at_ms: i64, people: &[u64]) {
         let (of, people) = (tenant(of), Vec::from_iter(people.iter().copied().map(person)));
         let order = Order::forgetting(state, at_ms as u64, &of, &people, at_ms);
-        for change in changes(state, &of, &[Order { ended_ms: Some(at_ms), ..order }]) {
+        for change in changes(state, &of, &[Order { ended_ms: Some(at_ms + 100), ..order }]) {
             doubt(state, &change.tenant, |all| match change.body {
-                Some(_) => all.add_forgotten(at_ms, true),
+                Some(_) => all.add_forgotten(at_ms + 100, true),
                 None => all.add_dropped(change.at_ms),
             });
             state.apply(MetaCommand::Document(change)).expect("applies");
@@ -182,7 +182,7 @@ pub(crate) mod tests {
         forget(&mut state, "shop", 5, &[9]);
         (1..=3).for_each(|n| forget(&mut state, "default", 10 * n, &[n as u64, 7]));
         assert_eq!(times(&state, "default"), (vec![10, 20, 30], None));
-        let people = Erasures::of(&state, &tenant("default")).people_since(20);
+        let people = Erasures::of(&state, &tenant("default")).people_since(120);
         assert_eq!(people, [2, 3, 7].map(person));
 
         forget(&mut state, "default", 40, &[4]);
