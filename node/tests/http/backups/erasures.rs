@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::replay::order;
+use tallymesh_node_services::documents::doubts;
 use tallymesh_protocol::time::{HOUR_MS, rfc3339};
 
 use super::{at, back_up, bring};
@@ -160,6 +161,7 @@ async fn requests_outlast_a_change_of_key_and_go_with_the_last_backup_that_needs
     send(&node, &ALL).await;
     let first = back_up(&node, json!({"url": place})).await["last"]["id"].take();
     node.restart_with(|config| config.backup.key_file = key.display().to_string()).await;
+    back_up(&node, json!({"url": place})).await;
     forget(&node, "ada").await;
     clock.advance(2 * HOUR_MS);
     back_up(&node, json!({"url": place})).await;
@@ -174,12 +176,28 @@ async fn requests_outlast_a_change_of_key_and_go_with_the_last_backup_that_needs
     assert!(said.contains("forgets 1 person again"), "{said}");
 
     node.restart_with(|config| *config = original).await;
-    let made = back_up(&node, json!({"url": place, "keep": 2})).await;
-    assert_eq!(
-        (&made["outcome"]["removed"], &made["outcome"]["warning"]),
-        (&json!(1), &Value::Null)
-    );
-    assert!(requests(&place).is_empty());
+    // The first two backups lack the request.
+    for (keep, removed, left) in [(3, 1, 1), (3, 1, 0), (0, 0, 0)] {
+        let made = back_up(&node, json!({"url": place, "keep": keep})).await["outcome"].take();
+        assert!(made["removed"] == removed && made["warning"].is_null(), "{made}");
+        assert_eq!(requests(&place).len(), left, "{made}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeat_that_cannot_reach_back_far_enough_does_the_rest_and_fails() {
+    let node = TestNode::start().await;
+    let (app, tenant) = (node.node().app(), Default::default());
+    let dropped_ms = app.now_ms() - HOUR_MS;
+    doubts::update(&app.router, &tenant, |all| all.add_dropped(dropped_ms)).await.expect("noted");
+    forget(&node, "ada").await;
+    for (since_ms, is_whole) in [(dropped_ms, false), (dropped_ms + 1, true)] {
+        send(&node, &ALL).await;
+        let words = ["events", "delete", "--yes", "--forgotten-since", &rfc3339(since_ms)];
+        let (code, said) = run_command(&words, &node.url("")).await;
+        assert_eq!((code == 0, !said.contains("no longer known")), (is_whole, is_whole), "{said}");
+        assert_known(&node, &["bob", "eve"]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

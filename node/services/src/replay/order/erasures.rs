@@ -134,7 +134,10 @@ pub(crate) mod tests {
     use rand::rngs::StdRng;
     use tallymesh_cluster::meta::tenants::TenantRecord;
 
+    use super::super::{begin, remove};
     use super::*;
+    use crate::config::Config;
+    use crate::node::machine::{Machine, node_options};
 
     pub(crate) fn person(n: u64) -> ForgottenPerson {
         serde_json::from_str(&format!("[{n},{n}]")).expect("two hashes")
@@ -192,6 +195,22 @@ pub(crate) mod tests {
         forget(&mut state, "default", 50, &Vec::from_iter(100..195));
         assert_eq!(times(&state, "default"), (vec![50], Some(40)));
         assert_eq!(times(&state, "shop"), (vec![], Some(5)));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn orders_that_a_node_removes_leave_their_requests_up_to_the_limit() {
+        let (dir, mut config) = (tempfile::tempdir().unwrap(), Config::default());
+        (config.node.data_dir, config.cluster.shards) = (dir.path().display().to_string(), 1);
+        let router = ShardRouter::start(node_options(&config, &Machine::this_one())).await.unwrap();
+        let (of, by) = (Tenant::default(), Default::default());
+        for n in 1..=4 {
+            let order = Order::forgetting(router.agreed().state(), n, &of, &[person(n)], n as i64);
+            let order = Order { ended_ms: Some(9), ..order };
+            begin(&router, &by, &of, &order).await.unwrap();
+            assert_eq!(remove(&router, &by, &of, &order.definition.name).await, Ok(true));
+        }
+        assert_eq!(times(router.agreed().state(), "default"), (vec![2, 3, 4], Some(1)));
+        router.shutdown().await;
     }
 
     #[test]
