@@ -2,7 +2,7 @@
 //! cluster. A node makes them on request or on schedule. [`vault`] defines where the data is
 //! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
 //! configured place beforehand, [`copies`] finds single files for repairs, and [`erasure_log`] has
-//! the people whom a restore must not bring back.
+//! the people and keys that a restore must not bring back.
 
 pub mod copies;
 pub mod erasure_log;
@@ -128,7 +128,7 @@ pub struct Backups {
     last_index: LastIndex,
     /// Why this node cannot use the configured place.
     unusable: Mutex<Option<String>>,
-    /// Why it cannot write requests to forget people beside the backups.
+    /// Why it cannot write to the [`erasure_log`].
     erasures_failure: Mutex<Option<String>>,
     /// Where it has made its last backup, since it was started.
     last_url: Mutex<Option<String>>,

@@ -12,7 +12,9 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
 
 use super::backup::{KeyArgs, WhichArgs, open};
-use crate::backup::restore::{Choices, Forecast, Forgotten, check, forecast, restore};
+use crate::backup::restore::{
+    Choices, Forecast, Forgotten, RestoredKeys, check, forecast, restore,
+};
 use crate::backup::seal::Seal;
 use crate::backup::vault::Vault;
 use crate::backup::writer;
@@ -69,6 +71,10 @@ pub struct RestoreArgs {
     /// default the node forgets them again
     #[arg(long)]
     with_forgotten_people: bool,
+    /// Accept the API keys that were revoked or rotated since the backup, as after a mistake. By
+    /// default they end as they did in the old cluster
+    #[arg(long)]
+    with_revoked_keys: bool,
     /// Only show what would be restored
     #[arg(long)]
     dry_run: bool,
@@ -76,12 +82,15 @@ pub struct RestoreArgs {
 
 /// How often progress is shown.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
+/// Maximum number of API keys that are named in a line.
+const KEYS_SHOWN_MAX: usize = 10;
 
 pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let flags = [("node.name", args.node), ("node.data_dir", args.data_dir)];
     let flags = flags.into_iter().filter_map(|(path, value)| Some((path, value?))).collect();
-    let (with_alerts, with_forgotten_people) = (args.with_alerts, args.with_forgotten_people);
-    let mut choices = Choices { with_alerts, with_forgotten_people, ..Choices::default() };
+    let RestoreArgs { with_alerts, with_forgotten_people, with_revoked_keys, .. } = args;
+    let mut choices =
+        Choices { with_alerts, with_forgotten_people, with_revoked_keys, ..Choices::default() };
     let mut sets = Vec::new();
     for set in &args.set {
         match set.trim().split_once('=').filter(|(name, _)| name.starts_with("retention.")) {
@@ -110,6 +119,8 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let what =
         format!("{events} events in {} shards, {}", manifest.shards.len(), size(manifest.bytes()));
     let tell_gap = || manifest.gap().map_or(Ok(()), print_line);
+    let has_own_key = config.auth.key().is_ok_and(|key| !key.is_empty());
+    let tell_keys = |keys| print_line(about_keys(keys, with_revoked_keys, has_own_key));
     if args.dry_run {
         print_line(format!(
             "Backup {} of cluster {} contains {what}. It fits into {dir}.",
@@ -117,6 +128,7 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
         ))?;
         tell_gap()?;
         print_line(about_forgotten(forecast.forgotten.as_ref(), manifest.made_ms))?;
+        tell_keys(&forecast.keys)?;
         return warn(&forecast);
     }
     warn(&forecast)?;
@@ -172,6 +184,7 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
         ))?;
     }
     print_line(about_forgotten(restored.forgotten.as_ref(), manifest.made_ms))?;
+    tell_keys(&restored.keys)?;
     if !choices.retention.is_empty() {
         print_line(
             "The retention that you requested stays in effect until you change it with `tallymesh \
@@ -236,6 +249,36 @@ fn about_forgotten(forgotten: Option<&Forgotten>, made_ms: i64) -> String {
         ));
     }
     lines.join("\n")
+}
+
+/// Says which API keys will not work, and which do again. `has_own` is whether the node is
+/// configured with an admin key.
+fn about_keys(keys: &RestoredKeys, with_revoked: bool, has_own: bool) -> String {
+    if !keys.has_any {
+        return "The backup has no API keys. If you have made any since, make new ones.".to_owned();
+    }
+    let shown = keys.ended.iter().take(KEYS_SHOWN_MAX);
+    let mut all = Vec::from_iter(shown.map(|(id, ms)| format!("{id} at {}", rfc3339(*ms))));
+    if keys.ended.len() > KEYS_SHOWN_MAX {
+        all.push(format!("and {} more", keys.ended.len() - KEYS_SHOWN_MAX));
+    }
+    let ended = if with_revoked {
+        "API keys that were revoked since the backup work again, as you requested."
+    } else if all.is_empty() {
+        "No revoked API key is on record since the backup. If there were any, revoke them again."
+    } else {
+        &format!(
+            "API keys end as they did in the old cluster: {}. Revoke any others again.",
+            all.join(", ")
+        )
+    };
+    let warning = if keys.has_admin || has_own {
+        ""
+    } else {
+        "\nWarning: no admin key in the backup stays valid. To create one, start the node with a \
+         key of your own in TALLYMESH_AUTH__ADMIN_KEY."
+    };
+    format!("{ended} Keys that are newer than the backup do not work.{warning}")
 }
 
 fn warn(forecast: &Forecast) -> Result<(), CliError> {

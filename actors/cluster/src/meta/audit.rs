@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -29,6 +30,7 @@ const BYTES_MAX: usize = 1 << 20;
 const VALUE_BYTES_MAX: usize = 8 << 10;
 /// The action of entries about the definitions of metrics.
 pub(super) const DEFINITIONS_CHANGE: &str = "definitions.change";
+const KEY_REVOKE: &str = "key.revoke";
 
 /// Who asked for a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -106,6 +108,17 @@ impl AuditLog {
     /// Whether the change with this entry was committed, judging by the retained entries.
     pub fn has(&self, text: &str) -> bool {
         self.entries.iter().rev().any(|entry| *entry.text == *text)
+    }
+
+    /// The ids of the keys that the retained entries revoke, with the times in UTC milliseconds.
+    pub fn revoked_keys(&self) -> impl Iterator<Item = (String, i64)> {
+        // Searching is much cheaper than parsing.
+        self.entries.iter().filter(|entry| entry.text.contains(KEY_REVOKE)).filter_map(|entry| {
+            let entry = serde_json::from_str::<Value>(&entry.text).ok()?;
+            let at = entry["time"].as_str()?.parse::<Timestamp>().ok()?;
+            let id = entry["object"].as_str().filter(|_| entry["action"] == KEY_REVOKE)?;
+            Some((id.to_owned(), at.as_millisecond()))
+        })
     }
 
     /// Whether the hash chain is unbroken.
@@ -250,7 +263,7 @@ impl Subject {
             MetaCommand::AddKey { id, ends: Some((old, _)), .. } => {
                 new("key.rotate", format!("{old}, now {id}"), Of::Rotated(old.clone(), id.clone()))
             }
-            MetaCommand::RemoveKey { id } => new("key.revoke", id.clone(), Of::Key(id.clone())),
+            MetaCommand::RemoveKey { id } => new(KEY_REVOKE, id.clone(), Of::Key(id.clone())),
             MetaCommand::AddTenant { tenant, .. } => {
                 new("tenant.create", tenant.to_string(), Of::Tenant(tenant.to_string()))
             }

@@ -39,7 +39,7 @@ pub struct KeyRecord {
     /// The key is invalid from this time on.
     #[serde(default)]
     pub expires_ms: Option<i64>,
-    /// Set when another key replaced this one, which shortened its life.
+    /// Set when its life was cut short, as by another key that replaced it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<Replaced>,
     /// An Ed25519 public key as base64url. Tokens signed with its private key have at most the
@@ -58,6 +58,12 @@ impl KeyRecord {
     /// Returns the expiry that the key was created with.
     pub fn original_expiry_ms(&self) -> Option<i64> {
         self.replaced.map_or(self.expires_ms, |before| before.expires_ms)
+    }
+
+    /// Has the key expire at a time, unless it does so earlier.
+    pub fn cut_short(&mut self, ends_ms: i64) {
+        self.replaced = Some(Replaced { expires_ms: self.original_expiry_ms() });
+        self.expires_ms = Some(self.expires_ms.map_or(ends_ms, |before| before.min(ends_ms)));
     }
 
     pub fn is_good(&self, now_ms: i64) -> bool {
@@ -111,8 +117,7 @@ impl MetaState {
         if let Some((old, ends_ms)) = ends
             && let Some(old) = keys.get_mut(&old)
         {
-            old.replaced = Some(Replaced { expires_ms: old.original_expiry_ms() });
-            old.expires_ms = Some(old.expires_ms.map_or(ends_ms, |before| before.min(ends_ms)));
+            old.cut_short(ends_ms);
         }
         keys.insert(id, record);
         Ok(())

@@ -1,13 +1,17 @@
-//! The requests to forget people that came after a backup. They are written beside the backups as
-//! they come, and a restore repeats them.
+//! The requests to forget people, and to end API keys, that came after a backup. They are written
+//! beside the backups as they come, and a restore repeats them.
 //!
 //! ```text
 //! erasures/CLUSTER/TENANT-BEGAN-DIGEST   the people of a request, as JSON
 //! erasures/CLUSTER/TENANT-UNTIL-gap      some requests up to this time were never written
+//! erasures/CLUSTER/KEY-AT-revoked        empty; so is the next
+//! erasures/CLUSTER/KEY-UNTIL-replaced    a key was rotated, and is valid until this time
 //! ```
 //!
-//! Tenants and people are hashes keyed with the tenant's secret, which is in the backup. So they
-//! need no encryption, and can be read with a backup from before a change of its key.
+//! Tenants, people and keys are hashes keyed with a tenant's secret, which is in the backup. So
+//! they need no encryption, and can be read with a backup from before a change of its key.
+
+pub mod keys;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -31,20 +35,22 @@ const OBJECTS_AT_ONCE: usize = 16;
 /// The name of an object, within the folder of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Name {
-    tenant: u64,
+    /// Stands for a tenant or a key.
+    tag: u64,
     /// UTC milliseconds.
     at_ms: i64,
-    /// That of the content, or [`GAP`].
+    /// That of the content, or a word that says what an empty object means.
     digest: String,
 }
 
 impl Name {
     fn parse(object: &str) -> Option<Self> {
-        let (tenant, rest) = object.rsplit('/').next()?.split_once('-')?;
+        let (tag, rest) = object.rsplit('/').next()?.split_once('-')?;
         let (at_ms, digest) = rest.rsplit_once('-')?;
-        let (tenant, at_ms) = (u64::from_str_radix(tenant, 16).ok()?, at_ms.parse().ok()?);
-        let is_ours = digest == GAP || digest.len() == DIGEST_CHARS;
-        is_ours.then(|| Self { tenant, at_ms, digest: digest.to_owned() })
+        let (tag, at_ms) = (u64::from_str_radix(tag, 16).ok()?, at_ms.parse().ok()?);
+        let is_ours =
+            [GAP, keys::REVOKED, keys::REPLACED].contains(&digest) || digest.len() == DIGEST_CHARS;
+        is_ours.then(|| Self { tag, at_ms, digest: digest.to_owned() })
     }
 }
 
@@ -54,9 +60,9 @@ fn tag(tenant: &TenantRecord) -> u64 {
 }
 
 /// The object for a request.
-fn object(tenant: u64, at_ms: i64, people: &[ForgottenPerson]) -> (Name, Bytes) {
+fn object(tag: u64, at_ms: i64, people: &[ForgottenPerson]) -> (Name, Bytes) {
     let content = Bytes::from(serde_json::json!(people).to_string());
-    (Name { tenant, at_ms, digest: digest(&content)[..DIGEST_CHARS].to_owned() }, content)
+    (Name { tag, at_ms, digest: digest(&content)[..DIGEST_CHARS].to_owned() }, content)
 }
 
 /// What has been requested since a backup.
@@ -80,8 +86,8 @@ impl<'a> ErasureLog<'a> {
         Self { place, folder: format!("{FOLDER}/{cluster}") }
     }
 
-    fn path(&self, Name { tenant, at_ms, digest }: &Name) -> String {
-        format!("{}/{tenant:016x}-{at_ms}-{digest}", self.folder)
+    fn path(&self, Name { tag, at_ms, digest }: &Name) -> String {
+        format!("{}/{tag:016x}-{at_ms}-{digest}", self.folder)
     }
 
     pub(super) async fn names(&self) -> Result<BTreeSet<Name>, String> {
@@ -99,11 +105,14 @@ impl<'a> ErasureLog<'a> {
         from_ms: i64,
         there: &mut BTreeSet<Name>,
     ) -> Result<(), String> {
+        for name in keys::ends(state).into_iter().filter(|name| name.at_ms >= from_ms) {
+            self.add(name, Bytes::new(), there).await?;
+        }
         for (tenant, record) in &state.tenants {
-            let (Erasures { known, dropped_until_ms }, tag) =
+            let (Erasures { known, dropped_until_ms, .. }, tag) =
                 (Erasures::of(state, tenant), tag(record));
             let is_past_all = |until_ms: &i64, there: &BTreeSet<Name>| {
-                let own = there.iter().filter(|name| name.tenant == tag);
+                let own = there.iter().filter(|name| name.tag == tag);
                 *until_ms > own.map(|name| name.at_ms).fold(from_ms, i64::max)
             };
             if dropped_until_ms.is_some_and(|until_ms| is_past_all(&until_ms, there)) {
@@ -111,18 +120,23 @@ impl<'a> ErasureLog<'a> {
                 there.append(&mut self.names().await?);
             }
             let gap = dropped_until_ms.filter(|until_ms| is_past_all(until_ms, there));
-            let gap = gap.map(|at_ms| Name { tenant: tag, at_ms, digest: GAP.to_owned() });
+            let gap = gap.map(|at_ms| Name { tag, at_ms, digest: GAP.to_owned() });
             let recent = known.iter().filter(|erasure| erasure.began_ms >= from_ms);
             let requests = recent.map(|erasure| object(tag, erasure.began_ms, &erasure.people));
             // In this order, an interruption cannot hide that something is missing.
             let all =
                 Vec::from_iter(gap.map(|gap| (gap, Bytes::new())).into_iter().chain(requests));
             for (name, content) in all {
-                if !there.contains(&name) {
-                    self.place.write(&self.path(&name), content).await?;
-                    there.insert(name);
-                }
+                self.add(name, content, there).await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn add(&self, name: Name, content: Bytes, to: &mut BTreeSet<Name>) -> Result<(), String> {
+        if !to.contains(&name) {
+            self.place.write(&self.path(&name), content).await?;
+            to.insert(name);
         }
         Ok(())
     }
@@ -155,7 +169,7 @@ impl<'a> ErasureLog<'a> {
             let is_new = |name: &&Name| {
                 let seen_ms =
                     if name.digest == GAP { Some(made_ms) } else { seen.dropped_until_ms };
-                name.tenant == tag && Some(name.at_ms) > seen_ms && !skipped.contains(*name)
+                name.tag == tag && Some(name.at_ms) > seen_ms && !skipped.contains(*name)
             };
             let reading = Vec::from_iter(names.iter().filter(is_new).map(|name| self.read(name)));
             let mut reading = futures::stream::iter(reading).buffered(OBJECTS_AT_ONCE);

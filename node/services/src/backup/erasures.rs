@@ -11,7 +11,7 @@ use tallymesh_protocol::time::HOUR_MS;
 use tokio::time::Instant;
 
 use super::Backups;
-use super::erasure_log::{ErasureLog, Name};
+use super::erasure_log::{ErasureLog, Name, keys};
 use super::place::Place;
 use super::record::{Made, Record};
 use super::vault::{Vault, time_of};
@@ -34,17 +34,20 @@ type Listed = Option<(String, BTreeSet<Name>)>;
 impl Backups {
     /// Never returns.
     pub(super) async fn keep_writing_erasures(self: Arc<Self>) {
-        let (mut seen, mut written) = (Documents::default(), None);
+        let (mut seen, mut written) = ((Documents::default(), 0), None);
         let (mut listed, mut pause, mut behind_since) = (None, LOOK_EVERY, None);
         loop {
             tokio::time::sleep(pause).await;
             let state = self.router.agreed().state().clone();
-            if state.documents == seen {
+            // Keys only change with an entry in the audit log.
+            if state.documents == seen.0 && state.audit.total == seen.1 {
                 continue;
             }
             let requests = state.tenants.keys().flat_map(|of| Erasures::of(&state, of).known);
             let times = Vec::from_iter(requests.map(|erasure| erasure.began_ms));
-            let due = Record::of(&state).last.filter(|_| !times.is_empty()).zip(Some(times));
+            let ends = keys::ends(&state);
+            let has_any = !(times.is_empty() && ends.is_empty());
+            let due = Record::of(&state).last.filter(|_| has_any).zip(Some((times, ends)));
             let since = *behind_since.get_or_insert_with(Instant::now);
             let outcome = match &due {
                 Some((last, _)) if due != written => self.catch_up(last, &state, &mut listed).await,
@@ -52,7 +55,7 @@ impl Backups {
             };
             self.note_erasures(outcome.clone().err().filter(|_| since.elapsed() >= TOLD_AFTER));
             if outcome == Ok(true) {
-                (seen, written) = (state.documents.clone(), due);
+                (seen, written) = ((state.documents.clone(), state.audit.total), due);
                 (pause, behind_since) = (LOOK_EVERY, None);
             } else {
                 pause = RETRY_MAX.min(2 * pause);
@@ -63,7 +66,10 @@ impl Backups {
     fn note_erasures(&self, failure: Option<String>) {
         let before = std::mem::replace(&mut *self.erasures_failure.lock(), failure.clone());
         if let (None, Some(error)) = (before, failure) {
-            tracing::warn!(error, "cannot write requests to forget people beside the backups");
+            tracing::warn!(
+                error,
+                "cannot record forgotten people and revoked keys beside the backups"
+            );
         }
     }
 
@@ -124,9 +130,11 @@ impl Backups {
             Ok(from_ms) => {
                 let log = ErasureLog::new(place, cluster);
                 let why = log.delete_before(from_ms.filter(|_| has_pruned)?).await.err()?;
-                Some(format!("old requests to forget people could not be deleted: {why}"))
+                Some(format!("old files in `erasures/` could not be deleted: {why}"))
             }
-            Err(why) => Some(format!("requests to forget people could not be written: {why}")),
+            Err(why) => {
+                Some(format!("forgotten people and revoked keys could not be recorded: {why}"))
+            }
         }
     }
 }

@@ -30,6 +30,7 @@ use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
 
 pub use self::erasures::Forgotten;
+pub use super::erasure_log::keys::RestoredKeys;
 use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::record;
 use super::vault::Vault;
@@ -64,6 +65,8 @@ pub struct Choices {
     pub with_alerts: bool,
     /// Whether people who were forgotten since the backup come back.
     pub with_forgotten_people: bool,
+    /// Whether API keys that were revoked or rotated since the backup are valid again.
+    pub with_revoked_keys: bool,
     /// Longer retentions, by the name of their setting. Those of the configuration never apply:
     /// they may be defaults or out of date, and a short retention may be a legal duty.
     pub retention: BTreeMap<String, String>,
@@ -78,6 +81,7 @@ pub struct Forecast {
     pub exceeded: Vec<String>,
     /// `None` if forgotten people come back.
     pub forgotten: Option<Forgotten>,
+    pub keys: RestoredKeys,
 }
 
 /// The result of a restore.
@@ -91,6 +95,7 @@ pub struct Restored {
     pub horizon: Option<Horizon>,
     /// `None` if forgotten people are back.
     pub forgotten: Option<Forgotten>,
+    pub keys: RestoredKeys,
 }
 
 /// A deduplication horizon that was extended, in milliseconds.
@@ -212,6 +217,7 @@ pub fn forecast<'a>(
             expired: retention::expired(&kept, &shards, now_ms),
             exceeded: limits::exceeded(config, machine, manifest, &shards)?,
             forgotten: resume_orders(&mut state, vault, manifest, choices, now_ms).await?,
+            keys: end_keys(&mut state, vault, choices, now_ms).await?,
         })
     })
 }
@@ -251,6 +257,24 @@ async fn resume_orders(
         )
     })?;
     Ok(Some(erasures::repeat(state, later, manifest.made_ms, now_ms)))
+}
+
+/// Ends the API keys that were revoked or rotated since the backup.
+async fn end_keys(
+    state: &mut MetaState,
+    vault: &Vault<'_>,
+    choices: &Choices,
+    now_ms: i64,
+) -> Result<RestoredKeys, String> {
+    if choices.with_revoked_keys {
+        return Ok(RestoredKeys::unchanged(state));
+    }
+    vault.erasures().end_keys(state, now_ms).await.map_err(|why| {
+        format!(
+            "cannot read which API keys were revoked since the backup: {why}. Try again, or \
+             restore with --with-revoked-keys and revoke them yourself"
+        )
+    })
 }
 
 /// Fetches the files that are needed to read the manifest of a shard's snapshot.
@@ -310,6 +334,8 @@ pub fn restore<'a>(
             .map(|(shard, saved)| restorer.shard(ShardId(shard), saved))
             .collect();
         futures::stream::iter(bringing).buffered(SHARDS_AT_ONCE).try_collect::<Vec<()>>().await?;
+        // Only now, because the old cluster may have revoked some while the shards were copied.
+        let keys = end_keys(&mut state, vault, choices, machine.clock.wall_ms()).await?;
         let cluster_id = restoring.cluster_id().to_owned();
         let router = restoring.finish(state, now_ms).await.map_err(|e| e.to_string())?;
         let status = router.status();
@@ -327,7 +353,7 @@ pub fn restore<'a>(
                 manifest.events()
             ));
         }
-        Ok(Restored { cluster_id, events, is_silent, horizon: extended, forgotten })
+        Ok(Restored { cluster_id, events, is_silent, horizon: extended, forgotten, keys })
     })
 }
 

@@ -46,8 +46,8 @@ impl Backups {
         if let Some(why) = self.erasures_failure.lock().as_ref().filter(|_| !self.url().is_empty())
         {
             return Some(format!(
-                "a restore may bring forgotten people back, because this node cannot write the \
-                 requests to `backup.url`: {why}"
+                "a restore may bring back forgotten people or revoked keys, because this node \
+                 cannot record them at `backup.url`: {why}"
             ));
         }
         let last = record.last?;

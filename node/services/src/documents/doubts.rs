@@ -35,6 +35,9 @@ pub struct Doubts {
     /// its order, and this field when they record that.
     #[serde(skip_serializing_if = "Option::is_none")]
     dropped_ms: Option<i64>,
+    /// When the last of those requests ended, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dropped_end_ms: Option<i64>,
     /// All deletions of events that are no longer listed.
     pub deleted: Option<Deleted>,
     /// For each defined metric, those of them that left it as it was.

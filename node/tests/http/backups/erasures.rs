@@ -1,7 +1,9 @@
-//! People who were forgotten after a backup stay forgotten when it is restored.
+//! A restore does not bring back the people who were forgotten, or the keys that were revoked,
+//! since its backup.
 
 use std::path::{Path, PathBuf};
 
+use reqwest::Method;
 use serde_json::json;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::replay::order;
@@ -10,7 +12,7 @@ use tallymesh_protocol::time::{HOUR_MS, rfc3339};
 
 use super::{at, back_up, bring};
 use crate::http::admin::fleet::{fleet_with, stop};
-use crate::http::harness::{ForwardClock, TestNode, in_time, pause, run_command};
+use crate::http::harness::{ForwardClock, TestNode, answer, in_time, pause, run_command};
 use crate::http::process::program;
 
 const ALL: [&str; 3] = ["ada", "bob", "eve"];
@@ -143,7 +145,7 @@ async fn requests_wait_for_a_place_that_is_away_even_if_their_orders_are_gone() 
     assert_eq!(node.get("/v1/events/deletions").await.body["data"], json!([]));
     node.until("tallymesh_backup_up", |up| up == 0.0).await;
     let warnings = node.get("/health").await.body["warnings"].to_string();
-    assert!(warnings.contains("may bring forgotten people back"), "{warnings}");
+    assert!(warnings.contains("may bring back forgotten people"), "{warnings}");
 
     std::fs::rename(&away, &place).expect("moves");
     node.until("tallymesh_backup_up", |up| up == 1.0).await;
@@ -227,4 +229,36 @@ async fn a_fleet_writes_requests_while_the_node_that_made_the_backup_is_down() {
     bring(&node, &place, &config).await.expect("restored");
     node.restart_with(|own| *own = config).await;
     assert_known(&node, &["ada", "eve"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_key_stays_revoked_and_a_cluster_without_a_valid_one_stays_closed() {
+    let mut node = TestNode::start().await;
+    let place = node.dir().join("backups");
+    let made = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await.body;
+    let (leaked, id) = (made["key"].as_str().expect("a key"), made["id"].as_str().expect("an id"));
+    let words = ["backup", "--key", leaked, place.to_str().expect("is text")];
+    assert_eq!(run_command(&words, &node.url("")).await.0, 0);
+    let create = node.request(Method::POST, "/v1/keys").json(&json!({"scopes": ["admin"]}));
+    let newer = answer(create.bearer_auth(leaked)).await.body;
+    let newer = newer["key"].as_str().expect("a key");
+    // Once this is written, only a change of keys is left to make the node write again.
+    let rotate = node.request(Method::POST, &format!("/v1/keys/{id}/rotate")).json(&json!({}));
+    assert!(answer(rotate.bearer_auth(newer)).await.is_ok());
+    until_written(&place, 1).await;
+    let revoke = node.request(Method::DELETE, &format!("/v1/keys/{id}"));
+    assert!(answer(revoke.bearer_auth(newer)).await.is_ok());
+    until_written(&place, 2).await;
+    let status = async |node: &TestNode, key: &str| {
+        answer(node.request(Method::GET, "/v1/keys").bearer_auth(key)).await.status
+    };
+
+    let said = restore(&mut node, &place, "restored", &[]).await;
+    assert!(said.contains(id) && said.contains("no admin key in the backup stays"), "{said}");
+    assert_eq!([status(&node, leaked).await, status(&node, newer).await], [401, 401]);
+    assert_eq!(node.get("/v1/keys").await.status, 401);
+
+    let said = restore(&mut node, &place, "undone", &["--with-revoked-keys"]).await;
+    assert!(said.contains("work again") && !said.contains("Warning"), "{said}");
+    assert_eq!(status(&node, leaked).await, 200);
 }

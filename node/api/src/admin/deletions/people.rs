@@ -149,13 +149,13 @@ async fn forget_again(
     let (people, mut data) = (erasures.people_since(since_ms), Vec::new());
     if !dry_run && !people.is_empty() {
         // Only once, or a retry would fill the queue with the same first people again.
-        check_room(&app, &caller, &people)?;
+        check_room(&app, &caller, &people, Some(since_ms))?;
         for some in people.chunks(PEOPLE_MAX) {
             let order = order_for(&app, &caller, some).repeating(since_ms);
             data.push(begin(&app, &caller, order).await?);
         }
     }
-    let unknown_until = erasures.dropped_until_ms.filter(|ms| *ms >= since_ms).map(rfc3339);
+    let unknown_until = erasures.unknown_until_ms.filter(|ms| *ms >= since_ms).map(rfc3339);
     Ok(Json(ForgottenAgain { people: people.len(), data, unknown_until }))
 }
 
@@ -192,7 +192,7 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     let identities = app.router.agreed().identities(&caller.tenant).ok_or_else(gone)?;
     let people: Vec<ForgottenPerson> =
         users.iter().map(|user| ForgottenPerson::new(user, &identities)).collect();
-    check_room(app, caller, &people)?;
+    check_room(app, caller, &people, None)?;
     for user in users {
         app.ingest.forget_profile(caller, user).await?;
     }
@@ -204,18 +204,32 @@ fn order_for(app: &App, caller: &Caller, people: &[ForgottenPerson]) -> Order {
     Order::forgetting(agreed.state(), number, &caller.tenant, people, app.now_ms())
 }
 
-fn is_retry(app: &App, running: &Order, people: &[ForgottenPerson]) -> bool {
-    running.people() == people && app.now_ms() - running.began_ms < RETRY_WITHIN_MS
+fn is_retry(
+    app: &App,
+    running: &Order,
+    people: &[ForgottenPerson],
+    repeats_ms: Option<i64>,
+) -> bool {
+    (running.people(), running.repeats_ms) == (people, repeats_ms)
+        && app.now_ms() - running.began_ms < RETRY_WITHIN_MS
 }
 
-fn check_room(app: &App, caller: &Caller, people: &[ForgottenPerson]) -> Result<(), Problem> {
+fn check_room(
+    app: &App,
+    caller: &Caller,
+    people: &[ForgottenPerson],
+    repeats_ms: Option<i64>,
+) -> Result<(), Problem> {
     let agreed = app.router.agreed();
     if !forgotten::has_room(agreed.state(), &caller.tenant, people) {
         let detail = "too many requests to forget people have failed: repeat these first; \
                       `tallymesh health` lists them";
         return Err(Problem::new(ErrorCode::Overloaded, detail));
     }
-    if order::running(agreed.state()).iter().any(|(_, order)| is_retry(app, order, people)) {
+    if order::running(agreed.state())
+        .iter()
+        .any(|(_, order)| is_retry(app, order, people, repeats_ms))
+    {
         return Ok(());
     }
     order::check_queue(agreed.state(), &caller.tenant)
@@ -231,7 +245,7 @@ async fn begin(app: &App, caller: &Caller, mut new: Order) -> Result<Deletion, P
         let known = order::find(app.router.agreed().state(), &caller.tenant, &name);
         match known {
             Some(order) if order.is_running() => {
-                if is_retry(app, &order, new.people()) && order.repeats_ms == new.repeats_ms {
+                if is_retry(app, &order, new.people(), new.repeats_ms) {
                     return told(app, &order);
                 }
                 repeats += 1;

@@ -41,6 +41,11 @@ impl Erasure {
         let (ended_ms, people) = (order.ended_ms.unwrap_or(i64::MAX), order.people().to_vec());
         (!people.is_empty()).then_some(Self { began_ms, ended_ms, people, repeats_ms })
     }
+
+    /// The time by which repeats select it.
+    fn counts_at_ms(&self) -> i64 {
+        self.repeats_ms.unwrap_or(self.ended_ms)
+    }
 }
 
 /// The requests of a tenant that the cluster still knows.
@@ -50,22 +55,29 @@ pub struct Erasures {
     pub known: Vec<Arc<Erasure>>,
     /// Set if there were others, which had all begun by this time, UTC milliseconds.
     pub dropped_until_ms: Option<i64>,
+    /// [`Self::people_since`] may lack people for times up to this one.
+    pub unknown_until_ms: Option<i64>,
 }
 
 impl Erasures {
     pub fn of(state: &MetaState, tenant: &Tenant) -> Self {
         let documents = |kind| state.documents.of(tenant.as_str(), kind).map(|(_, of)| of);
         let mut known = Vec::from_iter(documents(KIND).filter_map(|of| of.parsed::<Erasure>()));
-        let dropped_until_ms = Doubts::of(state, tenant).dropped_until_ms();
+        let doubts = Doubts::of(state, tenant);
+        let dropped_until_ms = doubts.dropped_until_ms();
         let orders = documents(REPLAYS).filter_map(|of| of.parsed::<Order>());
         known.extend(orders.filter_map(|order| Erasure::of(&order).map(Arc::new)));
         known.sort_by_key(|erasure| erasure.began_ms);
-        Self { known, dropped_until_ms }
+        Self {
+            known,
+            dropped_until_ms,
+            unknown_until_ms: dropped_until_ms.max(doubts.dropped_end_ms),
+        }
     }
 
     /// The people of the requests that had not ended before a time, each once.
     pub fn people_since(&self, since_ms: i64) -> Vec<ForgottenPerson> {
-        let later = self.known.iter().filter(|of| of.repeats_ms.unwrap_or(of.ended_ms) >= since_ms);
+        let later = self.known.iter().filter(|of| of.counts_at_ms() >= since_ms);
         let people = BTreeSet::from_iter(later.flat_map(|erasure| erasure.people.iter().copied()));
         people.into_iter().collect()
     }
@@ -83,7 +95,13 @@ pub(super) async fn keep(
 ) -> Result<(), String> {
     for change in changes(state, tenant, &orders) {
         if change.body.is_none() {
-            doubts::update(router, &change.tenant, |all| all.add_dropped(change.at_ms)).await?;
+            let dropped = state.documents.get(change.tenant.as_str(), KIND, &change.name);
+            let end_ms = dropped.and_then(|of| of.parsed::<Erasure>()).map(|of| of.counts_at_ms());
+            let note = |all: &mut Doubts| {
+                all.add_dropped(change.at_ms);
+                all.dropped_end_ms = all.dropped_end_ms.max(end_ms);
+            };
+            doubts::update(router, &change.tenant, note).await?;
         }
         match Box::pin(router.decide(MetaCommand::Document(change))).await {
             // Another node is removing the same orders.
@@ -175,7 +193,7 @@ pub(crate) mod tests {
     }
 
     fn times(state: &MetaState, of: &str) -> (Vec<i64>, Option<i64>) {
-        let Erasures { known, dropped_until_ms } = Erasures::of(state, &tenant(of));
+        let Erasures { known, dropped_until_ms, .. } = Erasures::of(state, &tenant(of));
         (known.iter().map(|erasure| erasure.began_ms).collect(), dropped_until_ms)
     }
 
@@ -210,6 +228,7 @@ pub(crate) mod tests {
             assert_eq!(remove(&router, &by, &of, &order.definition.name).await, Ok(true));
         }
         assert_eq!(times(router.agreed().state(), "default"), (vec![2, 3, 4], Some(1)));
+        assert_eq!(Erasures::of(router.agreed().state(), &of).unknown_until_ms, Some(9));
         router.shutdown().await;
     }
 
