@@ -56,9 +56,15 @@ async fn pruning_deletes_the_abandoned_writes_of_its_own_cluster() {
     for path in &staged {
         plant_old(path);
     }
-    plant_old(&dir.path().join("backups/a/last.json"));
+    plant_old(&dir.path().join("backups/a/first.json"));
     let place = Place::open(&dir.path().display().to_string()).expect("opens");
-    assert_eq!(Vault::new(&place, "a").prune(0, "last", &[]).await, (1, Ok(())));
+    let last = serde_json::json!({
+        "id": "last", "made_ms": 0, "cluster_id": "a", "cluster": "", "node": "",
+        "new_bytes": 0, "metadata": [], "shards": [],
+    });
+    let vault = Vault::new(&place, "a");
+    vault.write(&serde_json::from_value(last).expect("a manifest")).await.expect("writes");
+    assert_eq!(vault.prune(1, "last", &[]).await, (1, Ok(())));
     assert_eq!(staged.map(|path| path.exists()), [false, true]);
 }
 
