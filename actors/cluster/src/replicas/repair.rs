@@ -141,7 +141,7 @@ async fn rebuild_stopped(
         };
         let from = &member.name;
         let Err(error) = rebuilt.await else {
-            tracing::warn!(%shard, from, "rebuilt a damaged replica: check this node's disk");
+            log_damage_repaired(shard, from);
             break;
         };
         tracing::error!(%shard, from, error, "could not rebuild a damaged replica; retrying");
@@ -152,6 +152,12 @@ async fn rebuild_stopped(
     } else if known.lacking.insert(shard) {
         tracing::warn!(%shard, "no other replica can rebuild this damaged one yet; still asking");
     }
+}
+
+/// Logs the same line for both kinds of rebuild. The same damage can lead to either, depending on
+/// whether the verification of the files or the stop of the replica is noticed first.
+fn log_damage_repaired(shard: ShardId, from: &str) {
+    tracing::warn!(%shard, from, "rebuilt a damaged replica: check this node's disk");
 }
 
 /// Whether the group keeps its majority while the replica of `me` is closed. A group of two never
@@ -211,7 +217,11 @@ async fn repair_replica(
     match repaired {
         Ok(()) => {
             cluster.forget_damage(shard, &[Evidence::DamagedFiles, Evidence::DamagedRaw]);
-            tracing::info!(%shard, "rebuilt this node's replica of a shard");
+            if matches!(difference.evidence, Evidence::Checksum { .. }) {
+                tracing::info!(%shard, "rebuilt this node's replica of a shard");
+            } else {
+                log_damage_repaired(shard, &cluster.name_of(from));
+            }
         }
         Err(error) => {
             tracing::error!(
