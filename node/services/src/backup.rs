@@ -1,12 +1,11 @@
 //! Backups of the whole cluster in a directory or bucket, from which [`restore`] creates another
 //! cluster. A node makes them on request or on schedule. [`vault`] defines where the data is
 //! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
-//! configured place beforehand, [`copies`] finds single files for repairs, and [`erasure_log`] has
+//! configured place beforehand, [`copies`] finds single files for repairs, and [`erasures`] has
 //! the people and keys that a restore must not bring back.
 
 pub mod copies;
-pub mod erasure_log;
-mod erasures;
+pub mod erasures;
 pub mod hold;
 mod keep;
 pub mod manifest;
@@ -128,7 +127,7 @@ pub struct Backups {
     last_index: LastIndex,
     /// Why this node cannot use the configured place.
     unusable: Mutex<Option<String>>,
-    /// Why it cannot write to the [`erasure_log`].
+    /// Why it cannot write the [`erasures`].
     erasures_failure: Mutex<Option<String>>,
     /// Where it has made its last backup, since it was started.
     last_url: Mutex<Option<String>>,

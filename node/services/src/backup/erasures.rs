@@ -1,140 +1,276 @@
-//! Keeps the [`ErasureLog`] up to date between backups. Every node writes the same objects to its
-//! `backup.url`. Without that setting, the node that made the last backup writes to its place.
+//! The requests to forget people, and to end API keys, that came after a backup. They are written
+//! beside the backups as they come, and a restore repeats them.
+//!
+//! ```text
+//! erasures/CLUSTER/TENANT-BEGAN-DIGEST   the people of a request, as JSON
+//! erasures/CLUSTER/TENANT-UNTIL-gap      some requests up to this time were never written
+//! erasures/CLUSTER/KEY-AT-revoked        empty; so is the next
+//! erasures/CLUSTER/KEY-UNTIL-replaced    a key was rotated, and is valid until this time
+//! ```
+//!
+//! Tenants, people and keys are hashes keyed with a tenant's secret, which is in the backup. So
+//! they need no encryption, and can be read with a backup from before a change of its key.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
+pub mod keys;
+pub mod repeat;
+mod writer;
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
 use tallymesh_cluster::meta::MetaState;
-use tallymesh_cluster::meta::documents::Documents;
-use tallymesh_protocol::time::HOUR_MS;
-use tokio::time::Instant;
+use tallymesh_cluster::meta::tenants::TenantRecord;
+use tallymesh_lake::digest;
+use tallymesh_protocol::tenant::Tenant;
 
-use super::Backups;
-use super::erasure_log::{ErasureLog, Name, keys};
 use super::place::Place;
-use super::record::{Made, Record};
-use super::vault::{Vault, time_of};
-use crate::config::backup::as_path;
+use crate::replay::order::ForgottenPerson;
 use crate::replay::order::erasures::Erasures;
 
-/// How often to look for new requests. The pause doubles after each attempt that writes nothing, up
-/// to the maximum.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
-/// How long attempts have to fail before operators are told. A single failure may only mean that
-/// another node has written the same object.
-const TOLD_AFTER: Duration = Duration::from_secs(5);
-/// Requests are kept from this long before the oldest backup, in case a node's clock was behind.
-const MARGIN_MS: i64 = HOUR_MS;
+const FOLDER: &str = "erasures";
+const GAP: &str = "gap";
+const DIGEST_CHARS: usize = 16;
+/// Number of objects to read or write at once.
+const OBJECTS_AT_ONCE: usize = 16;
 
-/// The objects in a place, and its newest backup when they were listed.
-type Listed = Option<(String, BTreeSet<Name>)>;
+/// The name of an object, within the folder of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Name {
+    /// Stands for a tenant or a key.
+    tag: u64,
+    /// UTC milliseconds.
+    at_ms: i64,
+    /// That of the content, or a word that says what an empty object means.
+    digest: String,
+}
 
-impl Backups {
-    /// Never returns.
-    pub(super) async fn keep_writing_erasures(self: Arc<Self>) {
-        let (mut seen, mut written) = ((Documents::default(), 0), None);
-        let (mut listed, mut pause, mut behind_since) = (None, LOOK_EVERY, None);
-        loop {
-            tokio::time::sleep(pause).await;
-            let state = self.router.agreed().state().clone();
-            // Keys only change with an entry in the audit log.
-            if state.documents == seen.0 && state.audit.total == seen.1 {
-                continue;
-            }
-            let requests = state.tenants.keys().flat_map(|of| Erasures::of(&state, of).known);
-            let times = Vec::from_iter(requests.map(|erasure| erasure.began_ms));
-            let ends = keys::ends(&state);
-            let has_any = !(times.is_empty() && ends.is_empty());
-            let due = Record::of(&state).last.filter(|_| has_any).zip(Some((times, ends)));
-            let since = *behind_since.get_or_insert_with(Instant::now);
-            let outcome = match &due {
-                Some((last, _)) if due != written => self.catch_up(last, &state, &mut listed).await,
-                _ => Ok(true),
+impl Name {
+    fn parse(object: &str) -> Option<Self> {
+        let (tag, rest) = object.rsplit('/').next()?.split_once('-')?;
+        let (at_ms, digest) = rest.rsplit_once('-')?;
+        let (tag, at_ms) = (u64::from_str_radix(tag, 16).ok()?, at_ms.parse().ok()?);
+        let is_ours =
+            [GAP, keys::REVOKED, keys::REPLACED].contains(&digest) || digest.len() == DIGEST_CHARS;
+        is_ours.then(|| Self { tag, at_ms, digest: digest.to_owned() })
+    }
+}
+
+/// Stands for a tenant in names. A new tenant with the name of a removed one has another.
+fn tag(tenant: &TenantRecord) -> u64 {
+    tenant.identities().session(FOLDER)
+}
+
+/// The object for a request.
+fn object(tag: u64, at_ms: i64, people: &[ForgottenPerson]) -> (Name, Bytes) {
+    let content = Bytes::from(serde_json::json!(people).to_string());
+    (Name { tag, at_ms, digest: digest(&content)[..DIGEST_CHARS].to_owned() }, content)
+}
+
+/// What has been requested since a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Later {
+    pub people: BTreeMap<Tenant, BTreeSet<ForgottenPerson>>,
+    /// When the last of these requests began, UTC milliseconds.
+    pub last_ms: Option<i64>,
+    /// The tenants of which some requests were not written or are damaged, with their last time.
+    pub gaps: BTreeMap<Tenant, i64>,
+}
+
+/// The requests of one cluster in one place.
+pub struct ErasureLog<'a> {
+    place: &'a Place,
+    folder: String,
+}
+
+impl<'a> ErasureLog<'a> {
+    pub fn new(place: &'a Place, cluster: &str) -> Self {
+        Self { place, folder: format!("{FOLDER}/{cluster}") }
+    }
+
+    fn path(&self, Name { tag, at_ms, digest }: &Name) -> String {
+        format!("{}/{tag:016x}-{at_ms}-{digest}", self.folder)
+    }
+
+    async fn names(&self) -> Result<BTreeSet<Name>, String> {
+        let all = self.place.find_all(&self.folder).await?;
+        Ok(all.iter().filter_map(|object| Name::parse(object)).collect())
+    }
+
+    /// Writes the requests from `from_ms` on that are not `there`, and adds them to it.
+    ///
+    /// # Errors
+    /// Errors of the place.
+    async fn write(
+        &self,
+        state: &MetaState,
+        from_ms: i64,
+        there: &mut BTreeSet<Name>,
+    ) -> Result<(), String> {
+        for name in keys::ends(state).into_iter().filter(|name| name.at_ms >= from_ms) {
+            self.add(name, Bytes::new(), there).await?;
+        }
+        for (tenant, record) in &state.tenants {
+            let (Erasures { known, dropped_until_ms, .. }, tag) =
+                (Erasures::of(state, tenant), tag(record));
+            let is_past_all = |until_ms: &i64, there: &BTreeSet<Name>| {
+                let own = there.iter().filter(|name| name.tag == tag);
+                *until_ms > own.map(|name| name.at_ms).fold(from_ms, i64::max)
             };
-            self.note_erasures(outcome.clone().err().filter(|_| since.elapsed() >= TOLD_AFTER));
-            if outcome == Ok(true) {
-                (seen, written) = ((state.documents.clone(), state.audit.total), due);
-                (pause, behind_since) = (LOOK_EVERY, None);
-            } else {
-                pause = RETRY_MAX.min(2 * pause);
+            if dropped_until_ms.is_some_and(|until_ms| is_past_all(&until_ms, there)) {
+                // Other nodes may have written them.
+                there.append(&mut self.names().await?);
+            }
+            let gap = dropped_until_ms.filter(|until_ms| is_past_all(until_ms, there));
+            let gap = gap.map(|at_ms| Name { tag, at_ms, digest: GAP.to_owned() });
+            let recent = known.iter().filter(|erasure| erasure.began_ms >= from_ms);
+            let requests = recent.map(|erasure| object(tag, erasure.began_ms, &erasure.people));
+            // In this order, an interruption cannot hide that something is missing.
+            let all =
+                Vec::from_iter(gap.map(|gap| (gap, Bytes::new())).into_iter().chain(requests));
+            for (name, content) in all {
+                self.add(name, content, there).await?;
             }
         }
+        Ok(())
     }
 
-    fn note_erasures(&self, failure: Option<String>) {
-        let before = std::mem::replace(&mut *self.erasures_failure.lock(), failure.clone());
-        if let (None, Some(error)) = (before, failure) {
-            tracing::warn!(
-                error,
-                "cannot record forgotten people and revoked keys beside the backups"
-            );
+    async fn add(&self, name: Name, content: Bytes, to: &mut BTreeSet<Name>) -> Result<(), String> {
+        if !to.contains(&name) {
+            self.place.write(&self.path(&name), content).await?;
+            to.insert(name);
         }
+        Ok(())
     }
 
-    /// Where this node writes requests, if anywhere.
-    fn url_of_erasures(&self, last: &Made) -> Option<String> {
-        if !self.config.url.is_empty() {
-            return Some(self.config.url.clone());
+    /// Deletes the requests before a time.
+    ///
+    /// # Errors
+    /// Errors of the place.
+    async fn delete_before(&self, from_ms: i64) -> Result<(), String> {
+        for name in self.names().await?.into_iter().filter(|name| name.at_ms < from_ms) {
+            self.place.delete(&self.path(&name)).await?;
         }
-        // The record lacks the endpoint of a bucket, so that is only known until a restart.
-        let directory = as_path(&last.place).map(|_| last.place.clone());
-        directory.or(self.last_url.lock().clone()).filter(|_| last.node == self.node)
+        Ok(())
     }
 
-    /// Writes the requests that the place lacks. Returns `false` if it has no backups, as when its
-    /// volume is not mounted, or each node has a directory of that name.
-    async fn catch_up(
-        &self,
-        last: &Made,
-        state: &MetaState,
-        listed: &mut Listed,
-    ) -> Result<bool, String> {
-        let Some(url) = self.url_of_erasures(last) else { return Ok(true) };
-        self.history.check_fence()?;
-        let place = self.opener.open_existing(&url).await?;
-        match self.write_erasures(&place, state, listed).await? {
-            None if last.node == self.node && last.place == place.name() => {
-                Err(format!("the backups in {} are gone", last.place))
+    /// Finds the requests that a backup has not seen. `state` is its metadata. That tells them
+    /// apart better than times, since the clocks of nodes differ.
+    ///
+    /// # Errors
+    /// Errors of the place.
+    pub async fn since(&self, state: &MetaState, made_ms: i64) -> Result<Later, String> {
+        let (names, mut later) = (self.names().await?, Later::default());
+        for (tenant, record) in &state.tenants {
+            let (seen, tag) = (Erasures::of(state, tenant), tag(record));
+            let (mut skipped, mut latest) = (BTreeSet::new(), HashMap::new());
+            for erasure in &seen.known {
+                skipped.insert(object(tag, erasure.began_ms, &erasure.people).0);
+                latest.extend(erasure.people.iter().map(|person| (*person, erasure.began_ms)));
             }
-            from_ms => Ok(from_ms.is_some()),
+            let is_new = |name: &&Name| {
+                let seen_ms =
+                    if name.digest == GAP { Some(made_ms) } else { seen.dropped_until_ms };
+                name.tag == tag && Some(name.at_ms) > seen_ms && !skipped.contains(*name)
+            };
+            let reading = Vec::from_iter(names.iter().filter(is_new).map(|name| self.read(name)));
+            let mut reading = futures::stream::iter(reading).buffered(OBJECTS_AT_ONCE);
+            while let Some((at_ms, people)) = reading.try_next().await? {
+                let Some(mut people) = people else {
+                    later.gaps.insert(tenant.clone(), at_ms);
+                    continue;
+                };
+                // A request replaces the order of an earlier one for the same people.
+                people.retain(|person| latest.get(person) < Some(&at_ms));
+                if !people.is_empty() {
+                    later.people.entry(tenant.clone()).or_default().extend(people);
+                    later.last_ms = later.last_ms.max(Some(at_ms));
+                }
+            }
         }
+        Ok(later)
     }
 
-    /// Returns the time from which the backups there need requests. `None` if there is no backup.
-    async fn write_erasures(
-        &self,
-        place: &Place,
-        state: &MetaState,
-        listed: &mut Listed,
-    ) -> Result<Option<i64>, String> {
-        let (before, vault) = (listed.take(), Vault::new(place, self.router.cluster_id()));
-        let mut backups = vault.backups().await?;
-        let oldest_ms = backups.iter().filter_map(|id| time_of(id)).min();
-        let Some((oldest_ms, newest)) = oldest_ms.zip(backups.pop()) else { return Ok(None) };
-        let mut there = match before.filter(|(backup, _)| *backup == newest) {
-            Some((_, there)) => there,
-            None => vault.erasures().names().await?,
+    /// The time of a request, and its people. They are `None` for a gap, or if it is damaged.
+    async fn read(&self, name: &Name) -> Result<(i64, Option<Vec<ForgottenPerson>>), String> {
+        let content = self.place.read(&self.path(name)).await?;
+        let intact = content.filter(|content| digest(content).starts_with(&name.digest));
+        Ok((name.at_ms, intact.and_then(|content| serde_json::from_slice(&content).ok())))
+    }
+}
+
+#[cfg(all(test, feature = "lake"))]
+mod tests {
+    use super::*;
+    use crate::replay::order::erasures::tests::{forget, person, state, tenant};
+
+    async fn write(log: &ErasureLog<'_>, state: &MetaState) {
+        log.write(state, 0, &mut log.names().await.expect("lists")).await.expect("writes");
+    }
+
+    fn later(people: &[(&str, &[u64])], last_ms: i64, gap_until_ms: Option<i64>) -> Later {
+        let of = |(name, all): &(&str, &[u64])| {
+            (tenant(name), all.iter().copied().map(person).collect())
         };
-        vault.erasures().write(state, oldest_ms - MARGIN_MS, &mut there).await?;
-        *listed = Some((newest, there));
-        Ok(Some(oldest_ms - MARGIN_MS))
+        let gaps = gap_until_ms.map(|until_ms| (tenant("default"), until_ms)).into_iter().collect();
+        Later { people: people.iter().map(of).collect(), last_ms: Some(last_ms), gaps }
     }
 
-    /// Brings the requests in a place up to date after a backup. If old backups were removed, their
-    /// requests are too. Returns a warning if that fails.
-    pub(super) async fn tidy_erasures(&self, place: &Place, has_pruned: bool) -> Option<String> {
-        let (state, cluster) = (self.router.agreed().state().clone(), self.router.cluster_id());
-        match self.write_erasures(place, &state, &mut None).await {
-            Ok(from_ms) => {
-                let log = ErasureLog::new(place, cluster);
-                let why = log.delete_before(from_ms.filter(|_| has_pruned)?).await.err()?;
-                Some(format!("old files in `erasures/` could not be deleted: {why}"))
+    #[tokio::test]
+    async fn a_backup_gets_the_requests_that_it_has_not_seen_whatever_the_clocks_say() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Place::open(&dir.path().display().to_string()).unwrap();
+        let (log, mut state) = (ErasureLog::new(&place, "c"), state());
+        // The order of this request was replaced by that of the next, for the same person.
+        let mut earlier = state.clone();
+        forget(&mut earlier, "default", 5, &[1]);
+        write(&log, &earlier).await;
+        forget(&mut state, "default", 10, &[1, 2]);
+        let backup = state.clone();
+        forget(&mut state, "default", 20, &[2, 3]);
+        forget(&mut state, "shop", 15, &[1]);
+        write(&log, &state).await;
+
+        let expected = later(&[("default", &[2, 3]), ("shop", &[1])], 20, None);
+        assert_eq!(log.since(&backup, 1_000).await, Ok(expected));
+        assert_eq!(log.since(&state, 0).await, Ok(Later::default()));
+        assert_eq!(ErasureLog::new(&place, "other").since(&backup, 0).await, Ok(Later::default()));
+
+        log.delete_before(20).await.unwrap();
+        assert_eq!(log.since(&backup, 12).await, Ok(later(&[("default", &[2, 3])], 20, None)));
+    }
+
+    #[tokio::test]
+    async fn requests_that_were_dropped_before_they_were_written_leave_a_gap() {
+        for (is_away, first, gap_until_ms) in [(false, 1, None), (true, 4, Some(30))] {
+            let dir = tempfile::tempdir().unwrap();
+            let place = Place::open(&dir.path().display().to_string()).unwrap();
+            let (log, mut state) = (ErasureLog::new(&place, "c"), state());
+            let backup = state.clone();
+            for n in 1..=6 {
+                forget(&mut state, "default", 10 * n, &[n as u64]);
+                if !is_away || n == 6 {
+                    write(&log, &state).await;
+                }
             }
-            Err(why) => {
-                Some(format!("forgotten people and revoked keys could not be recorded: {why}"))
-            }
+            // This node has been away, and last saw an empty place.
+            log.write(&state, 0, &mut BTreeSet::new()).await.unwrap();
+            let expected = later(&[("default", &Vec::from_iter(first..=6))], 60, gap_until_ms);
+            assert_eq!(log.since(&backup, 5).await, Ok(expected));
+            assert_eq!(log.since(&state, 65).await, Ok(Later::default()));
         }
+    }
+
+    #[tokio::test]
+    async fn a_damaged_request_is_a_gap_and_forgets_nobody_else() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Place::open(&dir.path().display().to_string()).unwrap();
+        let (log, mut state) = (ErasureLog::new(&place, "c"), state());
+        let backup = state.clone();
+        (1..=2).for_each(|n| forget(&mut state, "default", 10 * n, &[n as u64]));
+        write(&log, &state).await;
+        let first = log.names().await.unwrap().pop_first().unwrap();
+        place.write(&log.path(&first), "[[9,9]]".into()).await.unwrap();
+        assert_eq!(log.since(&backup, 5).await, Ok(later(&[("default", &[2])], 20, Some(10))));
     }
 }

@@ -3,7 +3,6 @@
 //! export to the ClickHouse database of the old cluster, and needs one of its own. By default, its
 //! alerts are silenced.
 
-mod erasures;
 mod limits;
 mod retention;
 
@@ -29,8 +28,9 @@ use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
 
-pub use self::erasures::Forgotten;
-pub use super::erasure_log::keys::RestoredKeys;
+pub use super::erasures::keys::RestoredKeys;
+pub use super::erasures::repeat::Forgotten;
+use super::erasures::repeat::repeat;
 use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::record;
 use super::vault::Vault;
@@ -256,7 +256,7 @@ async fn resume_orders(
              --with-forgotten-people and repeat those requests yourself"
         )
     })?;
-    Ok(Some(erasures::repeat(state, later, manifest.made_ms, now_ms)))
+    Ok(Some(repeat(state, later, manifest.made_ms, now_ms)))
 }
 
 /// Ends the API keys that were revoked or rotated since the backup.

@@ -15,7 +15,7 @@ use tallymesh_lake::digest;
 use tallymesh_protocol::time::rfc3339;
 use tokio::time::Instant;
 
-use super::erasure_log::ErasureLog;
+use super::erasures::ErasureLog;
 use super::manifest::{Manifest, Piece};
 use super::place::Place;
 use super::seal::{Seal, decrypted, is_sealed, needs_key};

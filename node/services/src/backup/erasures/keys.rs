@@ -32,7 +32,7 @@ fn tag(state: &MetaState, id: &str) -> Option<u64> {
 }
 
 /// The objects for all ends of keys that the cluster knows.
-pub(in crate::backup) fn ends(state: &MetaState) -> BTreeSet<Name> {
+pub(super) fn ends(state: &MetaState) -> BTreeSet<Name> {
     let revoked = state.audit.revoked_keys().map(|(id, at_ms)| (id, at_ms, REVOKED));
     let replaced = state.keys.iter().filter(|(_, key)| key.replaced.is_some());
     let replaced = replaced.filter_map(|(id, key)| Some((id.clone(), key.expires_ms?, REPLACED)));

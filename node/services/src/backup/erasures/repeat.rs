@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::tenant::Tenant;
 
-use crate::backup::erasure_log::Later;
+use super::Later;
 use crate::documents::doubts::Doubts;
 use crate::replay::order::{self, Order, PEOPLE_MAX};
 
@@ -24,7 +24,12 @@ pub struct Forgotten {
 }
 
 /// Adds the orders to restored metadata. A full queue must not prevent a restore.
-pub(super) fn repeat(state: &mut MetaState, later: Later, made_ms: i64, now_ms: i64) -> Forgotten {
+pub(in crate::backup) fn repeat(
+    state: &mut MetaState,
+    later: Later,
+    made_ms: i64,
+    now_ms: i64,
+) -> Forgotten {
     let Later { people, last_ms, mut gaps } = later;
     let gap_until_ms = gaps.values().max().copied();
     let mut forgotten = Forgotten { last_ms, gap_until_ms, ..Forgotten::default() };
