@@ -304,7 +304,20 @@ pub enum MetaCommand {
         /// Shards without any copy left: they start empty on the survivor.
         #[serde(rename = "given_up")]
         abandoned: Vec<u16>,
+        /// See [`MissedChanges::ended_keys`]. Older builds ignore this.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        ended_keys: BTreeMap<String, i64>,
     },
+}
+
+/// Changes that were lost with the end of the metadata's log, but are known from elsewhere. They are
+/// written together with their recovery, which cannot be run again once it has succeeded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MissedChanges {
+    /// The ids of API keys, and when they expire in UTC milliseconds. They are not removed, because
+    /// a cluster without any would let everybody in.
+    pub ended_keys: BTreeMap<String, i64>,
+    pub commands: Vec<MetaCommand>,
 }
 
 /// The message for a node that comes back with the data of a removed member.

@@ -8,10 +8,10 @@ use std::time::Duration;
 use tallymesh_cli::CliError;
 use tallymesh_cli::output::progress::{Progress, Unit};
 use tallymesh_cli::output::{grouped, print_line, size};
-use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
 
 use super::backup::{KeyArgs, WhichArgs, open};
+use crate::backup::erasures::repeat::people;
 use crate::backup::restore::{
     Choices, Forecast, Forgotten, RestoredKeys, check, forecast, restore,
 };
@@ -82,8 +82,6 @@ pub struct RestoreArgs {
 
 /// How often progress is shown.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
-/// Maximum number of API keys that are named in a line.
-const KEYS_SHOWN_MAX: usize = 10;
 
 pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
     let flags = [("node.name", args.node), ("node.data_dir", args.data_dir)];
@@ -205,12 +203,8 @@ pub async fn run(args: RestoreArgs) -> Result<(), CliError> {
 
 /// Says what becomes of the people who were forgotten since a backup was made.
 fn about_forgotten(forgotten: Option<&Forgotten>, made_ms: i64) -> String {
-    let Some(Forgotten { queued, left, tenants, last_ms, gap_until_ms }) = forgotten else {
+    let Some(forgotten @ Forgotten { queued, last_ms, .. }) = forgotten else {
         return "People who were forgotten since the backup are back, as you requested.".to_owned();
-    };
-    let people = |count: usize| match count {
-        1 => "1 person".to_owned(),
-        _ => format!("{} people", grouped(&count.to_string())),
     };
     let mut lines = Vec::new();
     if let Some(last_ms) = last_ms {
@@ -224,30 +218,7 @@ fn about_forgotten(forgotten: Option<&Forgotten>, made_ms: i64) -> String {
         let none = "No request to forget people is on record since the backup.";
         lines.push(format!("{none} If there were any, repeat them."));
     }
-    if !tenants.is_empty() {
-        let names = Vec::from_iter(tenants.iter().map(Tenant::as_str)).join(", ");
-        let is_default = tenants.iter().eq([&Tenant::default()]);
-        let how = if is_default { "" } else { &format!(" with a key of each tenant ({names})") };
-        lines.push(format!(
-            "If you resend events, run this afterwards{how}: tallymesh events delete \
-             --forgotten-since {}",
-            rfc3339(made_ms)
-        ));
-    }
-    if let Some(until_ms) = gap_until_ms {
-        lines.push(format!(
-            "Warning: some requests to forget people until {} are missing there, or damaged. \
-             Repeat those from your own records.",
-            rfc3339(*until_ms)
-        ));
-    }
-    if *left > 0 {
-        lines.push(format!(
-            "Warning: {} did not fit into the queue of deletions, and will be back. Restore a \
-             newer backup, or repeat all requests from your own records.",
-            people(*left)
-        ));
-    }
+    lines.extend(forgotten.advice(made_ms));
     lines.join("\n")
 }
 
@@ -257,19 +228,14 @@ fn about_keys(keys: &RestoredKeys, with_revoked: bool, has_own: bool) -> String 
     if !keys.has_any {
         return "The backup has no API keys. If you have made any since, make new ones.".to_owned();
     }
-    let shown = keys.ended.iter().take(KEYS_SHOWN_MAX);
-    let mut all = Vec::from_iter(shown.map(|(id, ms)| format!("{id} at {}", rfc3339(*ms))));
-    if keys.ended.len() > KEYS_SHOWN_MAX {
-        all.push(format!("and {} more", keys.ended.len() - KEYS_SHOWN_MAX));
-    }
     let ended = if with_revoked {
         "API keys that were revoked since the backup work again, as you requested."
-    } else if all.is_empty() {
+    } else if keys.ended.is_empty() {
         "No revoked API key is on record since the backup. If there were any, revoke them again."
     } else {
         &format!(
             "API keys end as they did in the old cluster: {}. Revoke any others again.",
-            all.join(", ")
+            keys.listed()
         )
     };
     let warning = if keys.has_admin || has_own {

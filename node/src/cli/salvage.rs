@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tallymesh_actors::Salvage;
 use tallymesh_cli::CliError;
+use tallymesh_cli::admin::cluster::ExceptionArgs;
 use tallymesh_cli::output::progress::{Progress, Unit};
 use tallymesh_cli::output::{Format, Table, print_line, prompt};
+use tallymesh_cluster::meta::{MetaState, MissedChanges};
 use tallymesh_node_services::node::machine::node_options;
 use tallymesh_protocol::hash::named_shards;
 use tallymesh_protocol::time::rfc3339;
 
+use crate::backup::erasures::missed::{Exceptions, Missed};
 use crate::boot::{Machine, configured};
 use crate::config::Sources;
 use crate::replay::order;
@@ -42,6 +45,8 @@ pub struct SalvageArgs {
     /// Let shards whose snapshots are damaged or missing begin again, without their history
     #[arg(long)]
     give_up: bool,
+    #[command(flatten)]
+    exceptions: ExceptionArgs,
     /// Only show what would be lost
     #[arg(long)]
     dry_run: bool,
@@ -78,6 +83,17 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
         return Ok(());
     }
     show(&plan, machine.clock.wall_ms())?;
+    let mut changes = MissedChanges::default();
+    if !plan.has_all_metadata() {
+        let ExceptionArgs { with_forgotten_people, with_revoked_keys } = args.exceptions;
+        let but = Exceptions { with_forgotten_people, with_revoked_keys };
+        let state = MetaState::clone(&plan.state);
+        let missed = Missed::find(&config.backup.url, state, but, machine.clock.wall_ms()).await;
+        let missed =
+            missed.map_err(|why| CliError::Failed(format!("nothing was changed: {why}")))?;
+        missed.notes.iter().try_for_each(print_line)?;
+        changes = missed.changes;
+    }
     if args.dry_run {
         return Ok(());
     }
@@ -98,8 +114,13 @@ pub async fn run(args: SalvageArgs) -> Result<(), CliError> {
     let cut = (0..).zip(&plan.shards).filter(|(_, shard)| !shard.log.is_whole);
     // An empty shard has nothing that finished orders would change.
     let set_back = cut.map(|(number, shard)| (number, shard.as_of_ms.unwrap_or(now_ms))).collect();
-    let repeated = order::repeat(&plan.state, &set_back, now_ms).map_err(CliError::Failed)?;
-    let aside = plan.run(repeated).await.map_err(|e| CliError::Failed(e.to_string()))?;
+    // With the new orders, so that no two get the same name.
+    let mut state = MetaState::clone(&plan.state);
+    let added = changes.commands.iter().try_for_each(|command| state.apply(command.clone()));
+    added.map_err(CliError::Failed)?;
+    let repeated = order::repeat(&state, &set_back, now_ms).map_err(CliError::Failed)?;
+    changes.commands.extend(repeated);
+    let aside = plan.run(changes).await.map_err(|e| CliError::Failed(e.to_string()))?;
     print_line(format!(
         "Done: start the node. The old files are in {}, where no retention or deletion reaches \
          their events; remove them yourself.",

@@ -3,6 +3,7 @@
 mod erasures;
 mod fleet;
 mod losses;
+mod missed;
 
 use std::path::{Path, PathBuf};
 
@@ -532,7 +533,12 @@ async fn the_last_backup_before_a_loss_stays_until_that_is_dismissed() {
     let before = after_backup(0).await;
     let app = node.node().app();
     let survivor = *app.router.agreed().state().members.keys().next().expect("a member");
-    let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
+    let recover = MetaCommand::Recover {
+        survivor,
+        lost: Vec::new(),
+        abandoned: Vec::new(),
+        ended_keys: [].into(),
+    };
     app.router.decide(recover).await.expect("a new epoch");
     // Times do not decide it: a backup may begin before a recovery, and copy shards after it.
     let loss = Loss::new(app.now_ms() + DAY_MS, [(0, None)].into());
@@ -556,7 +562,12 @@ async fn a_node_that_a_recovery_left_behind_does_not_touch_the_backups() {
     node.restart_with(|_| ()).await;
     let router = &node.node().app().router;
     let survivor = *router.agreed().state().members.keys().next().expect("a member");
-    let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
+    let recover = MetaCommand::Recover {
+        survivor,
+        lost: Vec::new(),
+        abandoned: Vec::new(),
+        ended_keys: [].into(),
+    };
     router.decide(recover).await.expect("a new epoch");
     back_up(&node, json!({"url": url})).await;
 

@@ -22,7 +22,7 @@ use crate::meta::audit::{Author, with_audit_entry};
 use crate::meta::documents::CONFLICT;
 use crate::meta::group::META;
 use crate::meta::losses::{Loss, Losses};
-use crate::meta::{MetaCommand, MetaState};
+use crate::meta::{MetaCommand, MetaState, MissedChanges};
 use survivors::Survivors;
 
 /// How long a recovery waits for replicas that are being opened or closed. It must not be left
@@ -241,7 +241,8 @@ impl Cluster {
 
     /// Continues without the lost nodes, which must be the ones that [`Cluster::plan_recovery`]
     /// found. Shards without any copy left start empty, which needs `give_up`, as does continuing
-    /// without a copy that has stopped.
+    /// without a copy that has stopped. `missed` is needed if the metadata has lost its majority,
+    /// and ignored otherwise.
     ///
     /// # Errors
     /// Fails if the recovery is refused or remains incomplete. It can be run again.
@@ -250,6 +251,7 @@ impl Cluster {
         by: &Author,
         lost: &BTreeSet<u64>,
         give_up: bool,
+        missed: Option<MissedChanges>,
         repeat: Repeat,
     ) -> Result<Recovery, AdminError> {
         // Keeps replicas from being opened or closed, and comes first so that the plan is fresh.
@@ -276,11 +278,17 @@ impl Cluster {
         if let Some(why) = recovery.sacrifice().filter(|_| !give_up) {
             return Err(refused(&why));
         }
+        let MissedChanges { ended_keys, commands } = if recovery.metadata {
+            missed.ok_or_else(|| refused("the metadata has just lost its majority; try again"))?
+        } else {
+            MissedChanges::default()
+        };
         let abandoned = recovery.with(&Fate::Lost);
         let command = MetaCommand::Recover {
             survivor: self.me(),
             lost: recovery.lost.clone(),
             abandoned: abandoned.clone(),
+            ended_keys,
         };
         let command = with_audit_entry(&self.state(), command, by, self.inner.clock.wall_ms())
             .map_err(AdminError)?;
@@ -294,8 +302,9 @@ impl Cluster {
         match self.meta() {
             Some(meta) if recovery.metadata => {
                 *self.inner.meta_server.write() = None;
+                let commands = commands.into_iter().chain([command]).collect();
                 let forced =
-                    meta.go_on_alone(address, command, self.inner.meta_networks.clone()).await;
+                    meta.go_on_alone(address, commands, self.inner.meta_networks.clone()).await;
                 self.serve_meta(meta);
                 forced.map_err(AdminError)?;
             }

@@ -154,8 +154,10 @@ impl MetaState {
                 self.uncounted.narrow(&to);
                 Ok(())
             }
-            MetaCommand::Recover { survivor, lost, abandoned } => {
-                self.recover(survivor, &lost, &abandoned)
+            MetaCommand::Recover { survivor, lost, abandoned, ended_keys } => {
+                self.recover(survivor, &lost, &abandoned)?;
+                self.end_keys(&ended_keys);
+                Ok(())
             }
         }
     }

@@ -301,8 +301,12 @@ impl Subject {
             MetaCommand::Place { shard, .. } => {
                 new("shard.move", shard.to_string(), Of::Shard(*shard))
             }
-            MetaCommand::Recover { survivor, .. } => {
-                new("cluster.recover", state.name_of(*survivor), Of::Cluster)
+            MetaCommand::Recover { survivor, ended_keys, .. } => {
+                let keys = match ended_keys.len() {
+                    0 => String::new(),
+                    count => format!(", keys ended: {count}"),
+                };
+                new("cluster.recover", state.name_of(*survivor) + &keys, Of::Cluster)
             }
             // Nodes issue these commands on their own, not at a client's request.
             MetaCommand::Bootstrap { .. }

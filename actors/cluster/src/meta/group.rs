@@ -257,7 +257,7 @@ impl MetaGroup {
         self.restart(network).await
     }
 
-    /// Continues with this node as the only voter, and with `command` as the next entry; see
+    /// Continues with this node as the only voter, and with `commands` as the next entries; see
     /// [`recovery`].
     ///
     /// # Errors
@@ -266,23 +266,29 @@ impl MetaGroup {
     pub async fn go_on_alone(
         &self,
         address: String,
-        command: MetaCommand,
+        commands: Vec<MetaCommand>,
         network: impl RaftNetworkFactory<ShardRaft> + Clone,
     ) -> Result<(), String> {
         let _guard = self.restart_lock.lock().await;
-        let command = encode(command)?;
+        let commands = commands.into_iter().map(|command| Ok(encode(command)?.0));
+        let commands = commands.collect::<Result<_, String>>()?;
         self.shutdown().await;
-        let forced = recovery::make_only_voter(
-            &self.wal,
-            META,
-            self.me,
-            Peer { address },
-            vec![command.0],
-            0,
-        )
-        .await;
+        let forced =
+            recovery::make_only_voter(&self.wal, META, self.me, Peer { address }, commands, 0)
+                .await;
         self.restart(network).await?;
         forced.map_err(|e| e.to_string())
+    }
+
+    /// The state that [`Self::go_on_alone`] continues with. Unlike [`Self::state`], it includes the
+    /// last entries of the log, of which this node has not heard that they are committed.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub async fn state_at_end_of_log(&self) -> Result<MetaState, String> {
+        let (machine, log) = (self.machine.clone(), LogEnd::new(&self.wal, META));
+        let read = tokio::task::spawn_blocking(move || machine.state_at_end_of(&log)).await;
+        read.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
     }
 
     async fn restart(

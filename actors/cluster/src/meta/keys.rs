@@ -39,7 +39,8 @@ pub struct KeyRecord {
     /// The key is invalid from this time on.
     #[serde(default)]
     pub expires_ms: Option<i64>,
-    /// Set when its life was cut short, as by another key that replaced it.
+    /// Set when its life was cut short: by a key that replaced it, or by a restore or a recovery
+    /// that found it revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<Replaced>,
     /// An Ed25519 public key as base64url. Tokens signed with its private key have at most the
@@ -121,6 +122,15 @@ impl MetaState {
         }
         keys.insert(id, record);
         Ok(())
+    }
+
+    /// Has keys expire at these times, in UTC milliseconds, unless they do so earlier.
+    pub(super) fn end_keys(&mut self, ends: &BTreeMap<String, i64>) {
+        for (id, ends_ms) in ends {
+            if let Some(key) = Arc::make_mut(&mut self.keys).get_mut(id) {
+                key.cut_short(*ends_ms);
+            }
+        }
     }
 
     /// Removes a key. An unknown key is not an error: it may have been removed already.

@@ -220,6 +220,7 @@ fn recovery_keeps_every_surviving_copy() {
         survivor,
         lost: lost.clone(),
         abandoned: abandoned.clone(),
+        ended_keys: [].into(),
     };
     assert!(state.apply(recover(1)).is_err());
     let before = state.clone();

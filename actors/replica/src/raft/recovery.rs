@@ -29,7 +29,8 @@ pub fn was_recovered(since_term: u64, term: u64) -> bool {
     term.saturating_sub(since_term) > TERMS_SKIPPED / 2
 }
 
-/// Makes this node the only voter of a group, and then appends `commands`. The replica must not be
+/// Makes this node the only voter of a group, and appends `commands`. All but the last come first,
+/// so that a power cut cannot leave a group that continues without them. The replica must not be
 /// open. If this node has no data of the group, it starts empty. Can be retried after a failure.
 /// `epoch` is the number of earlier recoveries that this replica may know nothing of.
 ///
@@ -65,9 +66,10 @@ pub async fn make_only_voter(
     let vote = codec::encode_vote(&Vote::new(term, me))?;
     synced(|done| wal.vote(group.0, vote, done)).await?;
     let alone = openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
-    let payloads = std::iter::once(EntryPayload::Membership(alone))
-        .chain(commands.into_iter().map(|command| EntryPayload::Normal(Command(command))));
-    let entries = payloads.zip(next..).map(|(payload, index)| {
+    let mut payloads =
+        Vec::from_iter(commands.into_iter().map(|command| EntryPayload::Normal(Command(command))));
+    payloads.insert(payloads.len().saturating_sub(1), EntryPayload::Membership(alone));
+    let entries = payloads.into_iter().zip(next..).map(|(payload, index)| {
         codec::encode_own_entry(Entry { log_id: codec::log_id(term, index), payload }, 0)
     });
     let entries = entries.collect::<Result<Vec<_>, _>>()?;

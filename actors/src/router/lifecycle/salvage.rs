@@ -16,7 +16,7 @@ use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
 use tallymesh_cluster::meta::group::META;
 use tallymesh_cluster::meta::group::machine::{MetaMachine, encode};
 use tallymesh_cluster::meta::losses::Loss;
-use tallymesh_cluster::meta::{MetaCommand, MetaState};
+use tallymesh_cluster::meta::{MetaCommand, MetaState, MissedChanges};
 use tallymesh_cluster::{NodeOptions, StartError};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::rfc3339;
@@ -123,15 +123,12 @@ impl Salvage {
         Loss { late_from_ms: dated_from_ms.filter(|ms| Some(*ms) < loss.since_ms()), ..loss }
     }
 
-    /// Carries out the plan. If something is lost, the metadata also gets `commands`. Returns the
+    /// Carries out the plan. If something is lost, the metadata also gets `changes`. Returns the
     /// directory that has the old log and the files that the shards no longer use.
     ///
     /// # Errors
     /// A disk error. No file is lost, and it can be run again.
-    pub fn run(
-        self,
-        commands: Vec<MetaCommand>,
-    ) -> BoxFuture<'static, Result<PathBuf, StartError>> {
+    pub fn run(self, changes: MissedChanges) -> BoxFuture<'static, Result<PathBuf, StartError>> {
         Box::pin(async move {
             let LocalOptions { disk, clock, data_dir: dir, .. } = &self.options;
             let [unfinished, finished] = [UNFINISHED_LOG, NEW_LOG].map(|name| dir.join(name));
@@ -149,7 +146,7 @@ impl Salvage {
             remove_dir(&unfinished)?;
             rename(&self.options, &finished, &unfinished)?;
             remove_dir(&unfinished)?;
-            if let Err(error) = self.write_log(&unfinished, commands).await {
+            if let Err(error) = self.write_log(&unfinished, changes).await {
                 // Best effort: the disk may be full.
                 let _ = remove_dir(&unfinished);
                 return Err(error);
@@ -178,12 +175,12 @@ impl Salvage {
         })
     }
 
-    async fn write_log(&self, dir: &Path, commands: Vec<MetaCommand>) -> Result<(), StartError> {
+    async fn write_log(&self, dir: &Path, changes: MissedChanges) -> Result<(), StartError> {
         let LocalOptions { disk, clock, .. } = &self.options;
         let opened = Wal::open(disk.clone(), clock.clone(), dir, WalOptions::default())?;
         let (wal, _writer) = (opened.wal, WalThread::spawn(opened.writer)?);
         wal.stop_waiting();
-        let recovery = self.recovery(clock.wall_ms(), commands).map_err(StartError::Invalid)?;
+        let recovery = self.recovery(clock.wall_ms(), changes).map_err(StartError::Invalid)?;
         let shards = (0..).zip(&self.shards).map(|(at, of)| (ShardId(at), &of.log, Vec::new()));
         for (group, log, commands) in shards.chain([(META, &self.metadata, recovery)]) {
             let (me, peer) = self.member.clone();
@@ -197,9 +194,11 @@ impl Salvage {
     }
 
     /// The commands that begin a new epoch and record the loss, followed by `others`.
-    fn recovery(&self, at_ms: i64, others: Vec<MetaCommand>) -> Result<Vec<Bytes>, String> {
+    fn recovery(&self, at_ms: i64, others: MissedChanges) -> Result<Vec<Bytes>, String> {
+        let MissedChanges { ended_keys, commands: others } = others;
         let (survivor, by) = (self.member.0, Author::default());
-        let recover = MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new() };
+        let recover =
+            MetaCommand::Recover { survivor, lost: Vec::new(), abandoned: Vec::new(), ended_keys };
         let mut commands = vec![with_audit_entry(&self.state, recover, &by, at_ms)?];
         let loss = self.loss(at_ms);
         if !loss.shards.is_empty() {

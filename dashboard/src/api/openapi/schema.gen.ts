@@ -1015,7 +1015,8 @@ export interface paths {
          * Recover from lost nodes
          * @description Use this after permanently losing a majority of a shard's replicas or a majority of the nodes.
          *     This node continues with its own data, and other nodes can join it. Data that existed only on
-         *     the lost nodes cannot be recovered.
+         *     the lost nodes cannot be recovered. If the metadata group has lost its majority, the requests
+         *     to forget people and to end API keys that are on record beside the backups are repeated.
          */
         post: operations["recover"];
         delete?: never;
@@ -4750,6 +4751,20 @@ export interface components {
              */
             unit: string;
         };
+        /**
+         * @description The requests to forget people and to end API keys that are on record beside the backups, and
+         *     that the recovery repeats because this node lacks them.
+         */
+        MissedRequests: {
+            /** @description Ids of the API keys that end. */
+            keys: string[];
+            /** @description What was found, what could not be, and what is left to do, in words. */
+            notes: string[];
+            /** @description Number of people who are forgotten again. */
+            people: number;
+            /** @description Why the recovery would be refused. Only a dry run sets this. */
+            refusal: string | null;
+        };
         /** @description A file that is missing or damaged. */
         MissingFile: {
             /**
@@ -5658,6 +5673,7 @@ export interface components {
             lost: string[];
             /** @description Whether the metadata group has lost its majority, too. */
             metadata: boolean;
+            missed: components["schemas"]["MissedRequests"] | null;
             /** @description Name of the surviving node. */
             node: string;
             /**
@@ -5720,6 +5736,16 @@ export interface components {
              *     because they can never rejoin with their data.
              */
             lost?: string[];
+            /**
+             * @description Whether people come back whose requests to be forgotten this node has missed. By default,
+             *     those on record beside the backups are repeated.
+             */
+            with_forgotten_people?: boolean;
+            /**
+             * @description Likewise, whether API keys work again that were revoked or rotated. With both, the place of
+             *     the backups is not read.
+             */
+            with_revoked_keys?: boolean;
         };
         /** @description A rejected event. */
         Refusal: components["schemas"]["Rejection"] & {

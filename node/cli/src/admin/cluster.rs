@@ -12,6 +12,7 @@ mod shards;
 pub(super) mod status;
 mod view;
 
+pub use self::lost_nodes::ExceptionArgs;
 use crate::CliError;
 
 const EXAMPLES: &str = "\

@@ -1,5 +1,5 @@
 //! The requests to forget people, and to end API keys, that came after a backup. They are written
-//! beside the backups as they come, and a restore repeats them.
+//! beside the backups as they come. A restore repeats them, and so does a recovery ([`missed`]).
 //!
 //! ```text
 //! erasures/CLUSTER/TENANT-BEGAN-DIGEST   the people of a request, as JSON
@@ -12,6 +12,7 @@
 //! they need no encryption, and can be read with a backup from before a change of its key.
 
 pub mod keys;
+pub mod missed;
 pub mod repeat;
 mod writer;
 
@@ -70,11 +71,16 @@ fn object(tag: u64, at_ms: i64, people: &[ForgottenPerson]) -> (Name, Bytes) {
 /// What has been requested since a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Later {
-    pub people: BTreeMap<Tenant, BTreeSet<ForgottenPerson>>,
-    /// When the last of these requests began, UTC milliseconds.
-    pub last_ms: Option<i64>,
+    /// For each person, when their last request began, UTC milliseconds.
+    pub people: BTreeMap<Tenant, BTreeMap<ForgottenPerson, i64>>,
     /// The tenants of which some requests were not written or are damaged, with their last time.
     pub gaps: BTreeMap<Tenant, i64>,
+}
+
+impl Later {
+    fn times(&self) -> impl Iterator<Item = i64> {
+        self.people.values().flat_map(BTreeMap::values).copied()
+    }
 }
 
 /// The requests of one cluster in one place.
@@ -123,7 +129,8 @@ impl<'a> ErasureLog<'a> {
             }
             let gap = dropped_until_ms.filter(|until_ms| is_past_all(until_ms, there));
             let gap = gap.map(|at_ms| Name { tag, at_ms, digest: GAP.to_owned() });
-            let recent = known.iter().filter(|erasure| erasure.began_ms >= from_ms);
+            // A restore would take the repeat of a recovery for a new request, and delete too much.
+            let recent = known.iter().filter(|of| of.began_ms >= from_ms && of.is_new());
             let requests = recent.map(|erasure| object(tag, erasure.began_ms, &erasure.people));
             // In this order, an interruption cannot hide that something is missing.
             let all =
@@ -183,8 +190,8 @@ impl<'a> ErasureLog<'a> {
                 // A request replaces the order of an earlier one for the same people.
                 people.retain(|person| latest.get(person) < Some(&at_ms));
                 if !people.is_empty() {
+                    let people = people.into_iter().map(|person| (person, at_ms));
                     later.people.entry(tenant.clone()).or_default().extend(people);
-                    later.last_ms = later.last_ms.max(Some(at_ms));
                 }
             }
         }
@@ -208,12 +215,12 @@ mod tests {
         log.write(state, 0, &mut log.names().await.expect("lists")).await.expect("writes");
     }
 
-    fn later(people: &[(&str, &[u64])], last_ms: i64, gap_until_ms: Option<i64>) -> Later {
-        let of = |(name, all): &(&str, &[u64])| {
-            (tenant(name), all.iter().copied().map(person).collect())
+    fn later(people: &[(&str, &[(u64, i64)])], gap_until_ms: Option<i64>) -> Later {
+        let of = |(name, all): &(&str, &[(u64, i64)])| {
+            (tenant(name), all.iter().map(|(n, at_ms)| (person(*n), *at_ms)).collect())
         };
         let gaps = gap_until_ms.map(|until_ms| (tenant("default"), until_ms)).into_iter().collect();
-        Later { people: people.iter().map(of).collect(), last_ms: Some(last_ms), gaps }
+        Later { people: people.iter().map(of).collect(), gaps }
     }
 
     #[tokio::test]
@@ -228,16 +235,19 @@ mod tests {
         forget(&mut state, "default", 10, &[1, 2]);
         let backup = state.clone();
         forget(&mut state, "default", 20, &[2, 3]);
+        forget(&mut state, "default", 12, &[3, 4]);
         forget(&mut state, "shop", 15, &[1]);
         write(&log, &state).await;
 
-        let expected = later(&[("default", &[2, 3]), ("shop", &[1])], 20, None);
+        let expected =
+            later(&[("default", &[(2, 20), (3, 20), (4, 12)]), ("shop", &[(1, 15)])], None);
         assert_eq!(log.since(&backup, 1_000).await, Ok(expected));
         assert_eq!(log.since(&state, 0).await, Ok(Later::default()));
         assert_eq!(ErasureLog::new(&place, "other").since(&backup, 0).await, Ok(Later::default()));
 
         log.delete_before(20).await.unwrap();
-        assert_eq!(log.since(&backup, 12).await, Ok(later(&[("default", &[2, 3])], 20, None)));
+        let expected = later(&[("default", &[(2, 20), (3, 20)])], None);
+        assert_eq!(log.since(&backup, 12).await, Ok(expected));
     }
 
     #[tokio::test]
@@ -255,7 +265,8 @@ mod tests {
             }
             // This node has been away, and last saw an empty place.
             log.write(&state, 0, &mut BTreeSet::new()).await.unwrap();
-            let expected = later(&[("default", &Vec::from_iter(first..=6))], 60, gap_until_ms);
+            let people = Vec::from_iter((first..=6).map(|n| (n, 10 * n as i64)));
+            let expected = later(&[("default", &people)], gap_until_ms);
             assert_eq!(log.since(&backup, 5).await, Ok(expected));
             assert_eq!(log.since(&state, 65).await, Ok(Later::default()));
         }
@@ -271,6 +282,6 @@ mod tests {
         write(&log, &state).await;
         let first = log.names().await.unwrap().pop_first().unwrap();
         place.write(&log.path(&first), "[[9,9]]".into()).await.unwrap();
-        assert_eq!(log.since(&backup, 5).await, Ok(later(&[("default", &[2])], 20, Some(10))));
+        assert_eq!(log.since(&backup, 5).await, Ok(later(&[("default", &[(2, 20)])], Some(10))));
     }
 }

@@ -30,7 +30,7 @@ use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rew
 
 pub use super::erasures::keys::RestoredKeys;
 pub use super::erasures::repeat::Forgotten;
-use super::erasures::repeat::repeat;
+use super::erasures::repeat::{Reach, repeat};
 use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::record;
 use super::vault::Vault;
@@ -256,7 +256,7 @@ async fn resume_orders(
              --with-forgotten-people and repeat those requests yourself"
         )
     })?;
-    Ok(Some(repeat(state, later, manifest.made_ms, now_ms)))
+    Ok(Some(repeat(state, later, Reach::All, manifest.made_ms, now_ms).0))
 }
 
 /// Ends the API keys that were revoked or rotated since the backup.
@@ -310,7 +310,6 @@ pub fn restore<'a>(
         let is_silent = !choices.with_alerts && silence(&mut state, manifest, now_ms)?;
         forget_backups(&mut state, now_ms)?;
         doubt_arrivals(&mut state, manifest, now_ms);
-        let forgotten = resume_orders(&mut state, vault, manifest, choices, now_ms).await?;
         let restoring = Restoring::begin(node_options(config, machine), &manifest.id)
             .map_err(|e| e.to_string())?;
         let data_dir = Path::new(&config.node.data_dir);
@@ -334,8 +333,10 @@ pub fn restore<'a>(
             .map(|(shard, saved)| restorer.shard(ShardId(shard), saved))
             .collect();
         futures::stream::iter(bringing).buffered(SHARDS_AT_ONCE).try_collect::<Vec<()>>().await?;
-        // Only now, because the old cluster may have revoked some while the shards were copied.
-        let keys = end_keys(&mut state, vault, choices, machine.clock.wall_ms()).await?;
+        // Only now, because the old cluster may have had more requests while shards were copied.
+        let copied_ms = machine.clock.wall_ms();
+        let forgotten = resume_orders(&mut state, vault, manifest, choices, copied_ms).await?;
+        let keys = end_keys(&mut state, vault, choices, copied_ms).await?;
         let cluster_id = restoring.cluster_id().to_owned();
         let router = restoring.finish(state, now_ms).await.map_err(|e| e.to_string())?;
         let status = router.status();

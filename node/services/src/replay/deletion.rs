@@ -354,6 +354,7 @@ pub async fn plan(
         definitions: set.iter().map(|known| known.definition.clone()).collect(),
         stays,
         people: Vec::new(),
+        each_by_ms: Vec::new(),
     };
     Ok(Plan {
         by_day,

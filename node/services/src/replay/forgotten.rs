@@ -45,9 +45,11 @@ impl ForgottenPeople {
             };
             let (_, hashes) =
                 by_tenant.entry(tenant.as_str().to_owned()).or_insert((keys, HashMap::new()));
-            for hash in order.people().iter().flat_map(|person| person.hashes()) {
-                let known_ms = hashes.entry(hash).or_insert(until_ms);
-                *known_ms = until_ms.max(*known_ms);
+            for (person, until_ms) in order.people_until(until_ms) {
+                for hash in person.hashes() {
+                    let known_ms = hashes.entry(hash).or_insert(until_ms);
+                    *known_ms = until_ms.max(*known_ms);
+                }
             }
         }
         Self { by_tenant }
@@ -74,14 +76,16 @@ pub(super) async fn forget_profiles(
     shard: ShardId,
     timeout: Duration,
 ) -> Result<(), String> {
-    let users = order.people().iter().map(|person| person.as_user());
-    let users =
-        Vec::from_iter(users.filter(|user| shard_of_person(*user, router.shards()) == shard));
+    let all = order.people_until(order.began_ms).map(|(person, ms)| (person.as_user(), ms));
+    let (users, times): (Vec<u64>, Vec<i64>) =
+        all.filter(|(user, _)| shard_of_person(*user, router.shards()) == shard).unzip();
     if users.is_empty() || !order.is_repeated {
         return Ok(());
     }
     let mut changes = ChangesBuilder::new(tenant.as_str(), u64::MAX);
-    users.iter().for_each(|user| changes.push(*user, &Profile::forgetting_until(order.began_ms)));
+    for (user, until_ms) in users.iter().zip(times) {
+        changes.push(*user, &Profile::forgetting_until(until_ms));
+    }
     let outcomes = router.append(vec![(shard, changes.finish().into())], timeout).await;
     router.profiles_changed(tenant, &users).await;
     outcomes
@@ -149,6 +153,7 @@ pub(super) mod tests {
             definitions: Vec::new(),
             stays: Vec::new(),
             people: people.iter().copied().map(person).collect(),
+            each_by_ms: Vec::new(),
         };
         Order { back: Some(back), shards: [].into(), ..order(number, number as i64).1 }
     }

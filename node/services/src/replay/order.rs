@@ -6,7 +6,7 @@ pub mod erasures;
 mod room;
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaState;
@@ -21,11 +21,12 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 pub use self::room::{BACK_KEPT_MAX, check_queue};
-pub(super) use self::store::{SKEW_MS_MAX, everywhere, people_left};
+pub(crate) use self::store::SKEW_MS_MAX;
 pub use self::store::{
     add_to, all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running,
     running_by_now, update, update_as,
 };
+pub(super) use self::store::{everywhere, people_left};
 use super::days::LeftOut;
 
 /// Number of events after which a shard ends a pass over the events of people to forget. However
@@ -146,6 +147,10 @@ pub struct EventDeletion {
     /// If set, deletes all events of these people and no others. Metrics stay as they are.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub people: Vec<ForgottenPerson>,
+    /// Set if it repeats several requests after a recovery: `arrived_by_ms` for each of the people.
+    /// Older builds drop this, and use that of the order for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub each_by_ms: Vec<i64>,
 }
 
 /// A person to forget. Only two hashes of the id are stored, keyed with the tenant's secret: its
@@ -158,17 +163,20 @@ impl ForgottenPerson {
         Self(identities.user(id), identities.anonymous(id))
     }
 
-    /// Returns a test of whether an event belongs to one of these people.
+    /// Returns a test of whether an event belongs to one of these people, and has arrived by their
+    /// time in [`EventDeletion::each_by_ms`], if they have one.
     pub fn matcher(
         people: &[Self],
+        each_by_ms: &[i64],
         identities: IdentityKeys,
-    ) -> impl Fn(&Event<'_>) -> bool + use<> {
-        let (users, devices): (BTreeSet<u64>, BTreeSet<u64>) =
-            people.iter().map(|person| (person.0, person.1)).unzip();
-        move |event| {
+    ) -> impl Fn(&Event<'_>, i64) -> bool + use<> {
+        let (users, devices): (BTreeMap<u64, i64>, BTreeMap<u64, i64>) =
+            with_times(people, each_by_ms).map(|(of, ms)| ((of.0, ms), (of.1, ms))).unzip();
+        move |event, received_ms| {
             let (user, device) = (event.user_id.as_deref(), event.anonymous_id.as_deref());
-            user.is_some_and(|id| users.contains(&identities.user(id)))
-                || device.is_some_and(|id| devices.contains(&identities.anonymous(id)))
+            user.and_then(|id| users.get(&identities.user(id))) >= Some(&received_ms)
+                || device.and_then(|id| devices.get(&identities.anonymous(id)))
+                    >= Some(&received_ms)
         }
     }
 
@@ -191,6 +199,13 @@ impl ForgottenPerson {
     pub fn number(self) -> String {
         format!("{:016x}", self.0)
     }
+}
+
+fn with_times(
+    people: &[ForgottenPerson],
+    each_by_ms: &[i64],
+) -> impl Iterator<Item = (ForgottenPerson, i64)> {
+    people.iter().copied().zip(each_by_ms.iter().copied().chain(std::iter::repeat(i64::MAX)))
 }
 
 impl Order {
@@ -256,6 +271,7 @@ impl Order {
             definitions: Vec::new(),
             stays: Vec::new(),
             people: people.to_vec(),
+            each_by_ms: Vec::new(),
         };
         // No windows are recomputed, but an order must cover at least one day.
         let from_ms = Grain::Day.floor(now_ms);
@@ -267,6 +283,15 @@ impl Order {
     #[must_use]
     pub fn repeating(self, time_ms: i64) -> Self {
         Self { repeats_ms: Some(time_ms), is_repeated: true, ..self }
+    }
+
+    /// Leaves what each of its people has sent after a time; see [`EventDeletion::each_by_ms`].
+    #[must_use]
+    pub fn sparing_after(self, each_by_ms: Vec<i64>) -> Self {
+        let arrived_by_ms = each_by_ms.iter().copied().max();
+        let back = self.back.map(|back| EventDeletion { arrived_by_ms, each_by_ms, ..back });
+        // A look at late events would find those, too.
+        Self { back, late: None, ..self }
     }
 
     /// The metrics to recompute.
@@ -288,6 +313,12 @@ impl Order {
     /// The people whom it forgets. Other orders have none.
     pub fn people(&self) -> &[ForgottenPerson] {
         self.back.as_ref().map_or(&[], |back| &back.people)
+    }
+
+    /// Its people, each with a time in UTC milliseconds: `until_ms`, unless theirs is earlier.
+    pub fn people_until(&self, until_ms: i64) -> impl Iterator<Item = (ForgottenPerson, i64)> {
+        let each_by_ms = self.back.as_ref().map_or(&[][..], |back| &back.each_by_ms);
+        with_times(self.people(), each_by_ms).map(move |(of, by_ms)| (of, by_ms.min(until_ms)))
     }
 
     pub fn has_failed_to_forget(&self) -> bool {

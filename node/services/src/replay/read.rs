@@ -100,6 +100,8 @@ pub struct DeletionScan {
     /// If set, deletes all events of these people instead. Their event ids are remembered, so that
     /// a resend does not bring them back.
     pub people: Vec<ForgottenPerson>,
+    /// `arrived_by_ms` for each of them, if they differ.
+    pub each_by_ms: Vec<i64>,
     /// Maximum number of further event ids that the shard can be told to forget.
     pub ids_max: usize,
     /// The arrival time from which the shard remembers event ids, in UTC milliseconds.
@@ -233,14 +235,15 @@ impl ShardEvents {
                 Ids { shard, takes, router, waits: &waits, maybe: Vec::new(), known: Vec::new() };
             (EventMatcher::new(&takes.which), ids)
         });
-        let people = takes.as_ref().map_or(&[][..], |takes| &takes.people);
-        let is_theirs = ForgottenPerson::matcher(people, *identities);
+        let (people, each_by_ms) =
+            takes.as_ref().map_or((&[][..], &[][..]), |takes| (&takes.people, &takes.each_by_ms));
+        let is_theirs = ForgottenPerson::matcher(people, each_by_ms, *identities);
         let goes = |matcher: &mut EventMatcher<'_>,
                     DeletionScan { which, people, .. }: &DeletionScan,
                     event: &Event<'_>,
-                    time_ms: i64| {
+                    (time_ms, received_ms): (i64, i64)| {
             if !people.is_empty() {
-                return is_theirs(event);
+                return is_theirs(event, received_ms);
             }
             (which.from_ms..which.before.time_ms).contains(&time_ms)
                 && matcher.has_name(&event.name)
@@ -262,7 +265,7 @@ impl ShardEvents {
             }
             if let Some((matcher, ids)) = &mut matcher
                 && ids.takes.arrived_by_ms.is_none_or(|by_ms| raw.received_ms <= by_ms)
-                && goes(matcher, ids.takes, &raw.event, time_ms)
+                && goes(matcher, ids.takes, &raw.event, (time_ms, raw.received_ms))
             {
                 // It may only match because its properties are missing.
                 if raw.is_cut && !is_of_people && matcher.filters_by_properties() {

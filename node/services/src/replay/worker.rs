@@ -543,11 +543,11 @@ impl Replays {
             let which = ShardEventsQuery { names: Some(names), ..back.which.clone() };
             let limits =
                 if has_passes { PassLimits::of(order, remembered) } else { PassLimits::NONE };
-            let people = back.people.clone();
             DeletionScan {
                 which,
                 arrived_by_ms: back.arrived_by_ms,
-                people,
+                people: back.people.clone(),
+                each_by_ms: back.each_by_ms.clone(),
                 ids_max,
                 known_ms,
                 with_rows,

@@ -2,9 +2,15 @@
 //! since its backup.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::task::Poll;
 
 use reqwest::Method;
 use serde_json::json;
+use tallymesh_node::backup::place::Place;
+use tallymesh_node::backup::restore::{self, Choices};
+use tallymesh_node::backup::vault::{Vault, list};
+use tallymesh_node::backup::writer::Progress;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::replay::order;
 use tallymesh_node_services::documents::doubts;
@@ -15,9 +21,9 @@ use crate::http::admin::fleet::{fleet_with, stop};
 use crate::http::harness::{ForwardClock, TestNode, answer, in_time, pause, run_command};
 use crate::http::process::program;
 
-const ALL: [&str; 3] = ["ada", "bob", "eve"];
+pub const ALL: [&str; 3] = ["ada", "bob", "eve"];
 
-async fn send(node: &TestNode, users: &[&str]) {
+pub async fn send(node: &TestNode, users: &[&str]) {
     for user in users {
         assert!(
             node.post_json("/v1/events", &json!({"event": "a", "user_id": user})).await.is_ok()
@@ -27,7 +33,7 @@ async fn send(node: &TestNode, users: &[&str]) {
     }
 }
 
-async fn forget(node: &TestNode, user: &str) {
+pub async fn forget(node: &TestNode, user: &str) {
     let done = node.take_back("/v1/events/forget", json!({"users": [user]})).await;
     assert_eq!(done["state"], "done");
 }
@@ -42,7 +48,7 @@ async fn settle(node: &TestNode) {
 }
 
 /// Asserts who has events, a profile and journey rows, once all deletions have ended.
-async fn assert_known(node: &TestNode, expected: &[&str]) {
+pub async fn assert_known(node: &TestNode, expected: &[&str]) {
     settle(node).await;
     for user in ALL {
         let events = node.get(&format!("/v1/events?user={user}")).await.body;
@@ -60,7 +66,7 @@ fn requests(place: &Path) -> Vec<PathBuf> {
     all.map(|file| file.path()).filter(|path| !path.to_string_lossy().contains('#')).collect()
 }
 
-async fn until_written(place: &Path, count: usize) {
+pub async fn until_written(place: &Path, count: usize) {
     in_time("the requests beside the backups", async {
         while requests(place).len() != count {
             pause().await;
@@ -125,6 +131,34 @@ async fn a_restore_forgets_people_again_and_so_does_a_command_after_their_events
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn somebody_who_is_forgotten_while_a_restore_copies_does_not_come_back() {
+    let mut node = TestNode::start().await;
+    let (dir, config) = (node.dir().join("backups"), at(&node, &node.dir().join("restored")));
+    send(&node, &ALL).await;
+    back_up(&node, json!({"url": dir})).await;
+    {
+        let place = Place::open(&dir.display().to_string()).expect("opens");
+        let found = list(&place).await.expect("lists").remove(0);
+        let vault = Vault::new(&place, &found.cluster);
+        let manifest = vault.read(&found.id).await.expect("reads");
+        let (choices, progress) = (Choices::default(), Progress::default());
+        let mut work =
+            restore::restore(&config, &node.machine, &vault, &manifest, &choices, &progress);
+        // The restore stands still whenever it is not polled.
+        let has_begun = std::future::poll_fn(|context| {
+            assert!(work.as_mut().poll(context).is_pending());
+            if progress.done.load(Ordering::Relaxed) > 0 { Poll::Ready(()) } else { Poll::Pending }
+        });
+        in_time("the first file", has_begun).await;
+        forget(&node, "ada").await;
+        until_written(&dir, 1).await;
+        work.await.expect("restored");
+    }
+    node.restart_with(|own| *own = config).await;
+    assert_known(&node, &["bob", "eve"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn requests_wait_for_a_place_that_is_away_even_if_their_orders_are_gone() {
     let dir = tempfile::tempdir().expect("a directory");
     let [place, away] = ["backups", "away"].map(|name| dir.path().join(name));
@@ -179,7 +213,7 @@ async fn requests_outlast_a_change_of_key_and_go_with_the_last_backup_that_needs
 
     node.restart_with(|config| *config = original).await;
     // The first two backups lack the request.
-    for (keep, removed, left) in [(3, 1, 1), (3, 1, 0), (0, 0, 0)] {
+    for (keep, removed, left) in [(0, 0, 1), (4, 1, 1), (4, 1, 0)] {
         let made = back_up(&node, json!({"url": place, "keep": keep})).await["outcome"].take();
         assert!(made["removed"] == removed && made["warning"].is_null(), "{made}");
         assert_eq!(requests(&place).len(), left, "{made}");

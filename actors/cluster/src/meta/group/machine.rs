@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::SalvagedLog;
 use tallymesh_replica::raft::{
-    Blocking, Command, LogId, Membership, Peer, RaftStorageError, ShardRaft, ShardSnapshot,
+    Blocking, Command, LogEnd, LogId, Membership, Peer, RaftStorageError, ShardRaft, ShardSnapshot,
     SnapshotPosition, StopReason,
 };
 use tallymesh_replica::replicator::Committed;
@@ -201,6 +201,24 @@ impl MetaMachine {
 
     pub fn state(&self) -> Arc<MetaState> {
         self.state.borrow().clone()
+    }
+
+    /// Returns the state that the whole log leads to. This call blocks while it reads the log.
+    pub(super) fn state_at_end_of(&self, log: &LogEnd) -> Result<MetaState, StorageError> {
+        let (mut next, state) = {
+            let position = self.position.lock();
+            (position.last_log_id.map_or(0, |id| id.index + 1), self.state())
+        };
+        let (mut state, end) = (MetaState::clone(&state), log.last()?.map_or(0, |id| id.index + 1));
+        while next < end {
+            let page = log.read_back(next..end)?;
+            next = page.last().map_or(end, |(index, _)| index + 1);
+            for command in page.iter().filter_map(|(_, command)| decode(command).ok()) {
+                // A command that is refused changes nothing.
+                let _ = state.apply(command);
+            }
+        }
+        Ok(state)
     }
 
     /// Size of the latest snapshot in bytes.

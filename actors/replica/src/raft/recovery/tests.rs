@@ -24,9 +24,9 @@ fn open(disk: &SimDisk) -> (Wal, WalWriter) {
 }
 
 /// Runs the recovery while driving the log's writer.
-fn force(wal: &Wal, writer: &mut WalWriter) {
-    let forced =
-        make_only_voter(wal, SHARD, ME, Peer::default(), vec![Bytes::from_static(b"decided")], 0);
+fn force(wal: &Wal, writer: &mut WalWriter, commands: usize) {
+    let commands = vec![Bytes::from_static(b"decided"); commands];
+    let forced = make_only_voter(wal, SHARD, ME, Peer::default(), commands, 0);
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
     runtime.block_on(async {
         tokio::pin!(forced);
@@ -80,7 +80,7 @@ fn recovered_log_continues_with_one_voter_in_a_much_later_term() {
         Box::new(drop),
     );
     while writer.step() > 0 {}
-    force(&wal, &mut writer);
+    force(&wal, &mut writer, 1);
     drop((wal, writer));
     let (wal, mut writer) = open(&disk);
     let term = 7 + TERMS_SKIPPED;
@@ -88,8 +88,9 @@ fn recovered_log_continues_with_one_voter_in_a_much_later_term() {
         read(&wal, 9),
         (vec![(9, 5, vec![]), (10, term, vec![ME]), (11, term, vec![])], Vote::new(term, ME))
     );
-    force(&wal, &mut writer);
-    assert_eq!(read(&wal, 12).0.len(), 2, "again");
+    force(&wal, &mut writer, 3);
+    let voters = Vec::from_iter(read(&wal, 12).0.into_iter().map(|(.., voters)| voters.len()));
+    assert_eq!(voters, [0, 0, 1, 0], "again, and most commands come before the membership");
 }
 
 #[test]
@@ -99,7 +100,7 @@ fn group_without_data_starts_empty_even_if_a_replica_was_removed_here() {
     let tombstone = ReplicaTombstone { is_removed: true, last: Some(codec::log_id(4, 100)) };
     wal.meta(SHARD.0, codec::encode_tombstone(&tombstone).expect("encodes"), Box::new(drop));
     while writer.step() > 0 {}
-    force(&wal, &mut writer);
+    force(&wal, &mut writer, 1);
     assert_eq!(read(&wal, 0).0, [(0, TERMS_SKIPPED, vec![ME]), (1, TERMS_SKIPPED, vec![])]);
     assert!(
         super::super::VoteThreshold::of(&wal, SHARD).expect("reads back").is_none(),

@@ -80,6 +80,8 @@ async fn two_of_three_voters_can_be_recovered_if_they_lack_a_majority_of_one_set
     let plan = best.plan_recovery().await.expect("there is something to recover");
     assert_eq!((plan.metadata, plan.shards.len()), (false, 1));
     let (by, lost) = (Author::default(), plan.lost.into_iter().collect());
-    best.recover(&by, &lost, false, |_, _, _| Ok(Vec::new())).await.expect("recovers");
+    best.recover(&by, &lost, false, Some(Default::default()), |_, _, _| Ok(Vec::new()))
+        .await
+        .expect("recovers");
     assert_goes_on(&nodes).await;
 }

@@ -114,7 +114,11 @@ async fn the_loss_of_a_recovery_reaches_back_to_an_import_that_was_under_way() {
     futures::future::join_all(nodes[1..].iter().map(|node| node.0.shutdown())).await;
     let (by, lost) = (Author::default(), nodes[1..].iter().map(|node| node.1.me()).collect());
     let recover = async {
-        while cluster.recover(&by, &lost, false, |_, _, _| Ok(Vec::new())).await.is_err() {
+        while cluster
+            .recover(&by, &lost, false, Some(Default::default()), |_, _, _| Ok(Vec::new()))
+            .await
+            .is_err()
+        {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };

@@ -60,7 +60,7 @@ async fn salvage(dir: &Path, events: [u64; 4], lacking: &[u16]) -> PathBuf {
     let planned = plan(dir);
     assert!(planned.is_needed());
     assert_eq!(Vec::from_iter(planned.shards.iter().map(|shard| shard.events)), events);
-    let aside = planned.run(Vec::new()).await.expect("salvages");
+    let aside = planned.run(Default::default()).await.expect("salvages");
     check(dir, events, lacking).await;
     aside
 }
@@ -120,7 +120,7 @@ async fn a_shard_without_a_usable_snapshot_begins_empty_and_its_files_are_kept()
 async fn a_salvage_without_any_log_keeps_the_snapshots_even_if_it_is_interrupted() {
     let dir = with_events().await;
     std::fs::remove_dir_all(dir.path().join("log")).expect("removes");
-    plan(dir.path()).run(Vec::new()).await.expect("salvages");
+    plan(dir.path()).run(Default::default()).await.expect("salvages");
     std::fs::rename(dir.path().join("log"), dir.path().join("log.new")).expect("moves");
     assert!(refused(real(dir.path())).await.contains("is gone"));
     salvage(dir.path(), [10; 4], &[0, 1, 2, 3]).await;

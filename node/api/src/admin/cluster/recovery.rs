@@ -7,16 +7,19 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
+use tallymesh_cluster::meta::MissedChanges;
+use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::{AdminError, Cluster, Fate, Recovery, ShardLoss};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
 
 use super::moves::cluster_of;
+use crate::backup::erasures::missed::{Exceptions, Missed};
 use crate::caller::Caller;
 use crate::openapi::ChangeProblems;
 use crate::replay::order;
-use crate::{AppState, HttpProblem, json_body};
+use crate::{App, AppState, HttpProblem, json_body};
 
 /// Which nodes are lost, and what to do.
 #[derive(Deserialize, ToSchema)]
@@ -30,6 +33,14 @@ pub struct RecoverRequest {
     /// Without this, the recovery is refused if there are any, or if a replica is `stopped`.
     #[serde(default)]
     give_up: bool,
+    /// Whether people come back whose requests to be forgotten this node has missed. By default,
+    /// those on record beside the backups are repeated.
+    #[serde(default)]
+    with_forgotten_people: bool,
+    /// Likewise, whether API keys work again that were revoked or rotated. With both, the place of
+    /// the backups is not read.
+    #[serde(default)]
+    with_revoked_keys: bool,
     /// Only return what would be recovered, and what is missing.
     #[serde(default)]
     dry_run: bool,
@@ -49,6 +60,24 @@ pub struct Recovered {
     /// Shards that have lost the majority of their replicas. All other shards keep running without
     /// intervention.
     shards: Vec<RecoveredShard>,
+    /// Requests that this node has missed. Null if the metadata group has kept its majority.
+    #[schema(required)]
+    missed: Option<MissedRequests>,
+}
+
+/// The requests to forget people and to end API keys that are on record beside the backups, and
+/// that the recovery repeats because this node lacks them.
+#[derive(Serialize, ToSchema)]
+struct MissedRequests {
+    /// Number of people who are forgotten again.
+    people: usize,
+    /// Ids of the API keys that end.
+    keys: Vec<String>,
+    /// What was found, what could not be, and what is left to do, in words.
+    notes: Vec<String>,
+    /// Why the recovery would be refused. Only a dry run sets this.
+    #[schema(required)]
+    refusal: Option<String>,
 }
 
 /// What happens to a shard. `here`: it continues from this node's replica. `elsewhere`: another
@@ -91,7 +120,12 @@ struct RecoveredShard {
     stopped: BTreeMap<String, String>,
 }
 
-fn told(cluster: &Cluster, dry_run: bool, recovery: &Recovery) -> Recovered {
+fn told(
+    cluster: &Cluster,
+    dry_run: bool,
+    recovery: &Recovery,
+    missed: Option<MissedRequests>,
+) -> Recovered {
     let names = |members: &[u64]| -> Vec<String> {
         members.iter().map(|member| cluster.name_of(*member)).collect()
     };
@@ -119,7 +153,37 @@ fn told(cluster: &Cluster, dry_run: bool, recovery: &Recovery) -> Recovered {
         lost: names(&recovery.lost),
         metadata: recovery.metadata,
         shards: recovery.shards.iter().map(shard).collect(),
+        missed: missed.filter(|_| recovery.metadata),
     }
+}
+
+/// Looks up what this node has missed. Returns the answer, and the changes that go with it.
+async fn find_missed(
+    app: &App,
+    cluster: &Cluster,
+    by: &Author,
+    but: Exceptions,
+) -> (MissedRequests, MissedChanges) {
+    let found = async {
+        let meta = cluster.meta().ok_or("this node has no metadata")?;
+        app.backups.missed(meta.state_at_end_of_log().await?, but).await
+    };
+    let (Missed { changes, people, notes }, mut refusal) = match found.await {
+        Ok(missed) => (missed, None),
+        Err(why) => (Missed::default(), Some(why)),
+    };
+    // The keys that have replaced it are lost, so the operator would be locked out.
+    let has_ended =
+        |id: &&String| changes.ended_keys.get(*id).is_some_and(|ms| *ms <= app.now_ms());
+    if let Some(id) = by.key.as_ref().filter(has_ended) {
+        refusal = Some(format!(
+            "the key {id} of this request has ended while this node was away. Use another one, such \
+             as your own in TALLYMESH_AUTH__ADMIN_KEY after a restart of this node, or pass \
+             --with-revoked-keys"
+        ));
+    }
+    let keys = changes.ended_keys.keys().cloned().collect();
+    (MissedRequests { people, keys, notes, refusal }, changes)
 }
 
 /// Converts a refusal to an error in the request. During recovery, a refusal never means that a
@@ -132,7 +196,8 @@ fn refused(AdminError(why): AdminError) -> Problem {
 ///
 /// Use this after permanently losing a majority of a shard's replicas or a majority of the nodes.
 /// This node continues with its own data, and other nodes can join it. Data that existed only on
-/// the lost nodes cannot be recovered.
+/// the lost nodes cannot be recovered. If the metadata group has lost its majority, the requests
+/// to forget people and to end API keys that are on record beside the backups are repeated.
 #[utoipa::path(
     post,
     path = "/v1/cluster/recover",
@@ -150,9 +215,19 @@ pub async fn recover(
 ) -> Result<Json<Recovered>, HttpProblem> {
     let request: RecoverRequest = json_body(body).await?;
     let cluster = cluster_of(&app)?.clone();
+    let RecoverRequest { give_up, with_forgotten_people, with_revoked_keys, .. } = request;
+    let (plan, by) = (cluster.plan_recovery().await, caller.author());
+    let (missed, changes) = if plan.as_ref().is_ok_and(|plan| plan.metadata) {
+        let but = Exceptions { with_forgotten_people, with_revoked_keys };
+        Some(find_missed(&app, &cluster, &by, but).await).unzip()
+    } else {
+        (None, None)
+    };
     if request.dry_run {
-        let plan = cluster.plan_recovery().await.map_err(refused)?;
-        return Ok(Json(told(&cluster, true, &plan)));
+        return Ok(Json(told(&cluster, true, &plan.map_err(refused)?, missed)));
+    }
+    if let Some(why) = missed.as_ref().and_then(|missed| missed.refusal.as_ref()) {
+        return Err(refused(AdminError(format!("nothing was changed: {why}"))).into());
     }
     let lost = request
         .lost
@@ -162,10 +237,12 @@ pub async fn recover(
         .map_err(refused)?;
     // Runs in a separate task, so that it completes even if the client disconnects. A partial
     // recovery would be worse than none.
-    let (give_up, named, by) = (request.give_up, cluster.clone(), caller.author());
+    let named = cluster.clone();
     let recovered =
-        tokio::spawn(async move { cluster.recover(&by, &lost, give_up, order::repeat).await })
-            .await;
+        tokio::spawn(
+            async move { cluster.recover(&by, &lost, give_up, changes, order::repeat).await },
+        )
+        .await;
     let recovery = recovered.map_err(|e| refused(AdminError(e.to_string())))?.map_err(refused)?;
-    Ok(Json(told(&named, false, &recovery)))
+    Ok(Json(told(&named, false, &recovery, missed)))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tallymesh_protocol::hash::named_shards;
 use tokio::time::Instant;
 
@@ -40,7 +40,8 @@ Use this as a last resort when a majority of replicas is permanently lost, for e
                        the others to start). On that node, run:
        tallymesh cluster recover --dry-run
      This lists the recoverable shards, their event counts, and how many events are known to be \
-                       missing.
+                       missing. Requests to forget people and to revoke keys that the node has \
+                       missed are read from `backup.url`, and will be repeated.
   2. Make sure that the lost nodes cannot come back with their old data: shut them down or wipe \
                        their data directories.
   3. tallymesh cluster recover
@@ -85,9 +86,38 @@ pub struct RecoverArgs {
     #[arg(long)]
     give_up: bool,
     #[command(flatten)]
+    exceptions: ExceptionArgs,
+    #[command(flatten)]
     server: ServerArgs,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+/// The requests on record beside the backups that a recovery does not repeat.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct ExceptionArgs {
+    /// Bring back people whose requests to be forgotten this node lacks. By default, those on
+    /// record beside the backups are repeated
+    #[arg(long)]
+    pub with_forgotten_people: bool,
+    /// Accept API keys again that are on record there as revoked or rotated. With both options, the
+    /// place of the backups is not read
+    #[arg(long)]
+    pub with_revoked_keys: bool,
+}
+
+impl ExceptionArgs {
+    /// Adds those that are set to a request. Older nodes would refuse the others, too.
+    fn add_to(self, mut body: Value) -> Value {
+        let all = [
+            ("with_forgotten_people", self.with_forgotten_people),
+            ("with_revoked_keys", self.with_revoked_keys),
+        ];
+        all.into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .for_each(|(name, _)| body[name] = json!(true));
+        body
+    }
 }
 
 /// Recovered shards elect a leader within this time.
@@ -116,6 +146,14 @@ struct Recovered {
     lost: Vec<String>,
     metadata: bool,
     shards: Vec<Shard>,
+    missed: Option<Missed>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Missed {
+    notes: Vec<String>,
+    refusal: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -161,7 +199,7 @@ impl Recovered {
 
 pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
     let client = Client::new(&args.server)?;
-    let (plan, recovered) = ask_plan(&client).await?;
+    let (plan, recovered) = ask_plan(&client, args.exceptions).await?;
     if args.dry_run {
         return if args.output.format == Format::Json {
             print_json(&plan)
@@ -170,7 +208,8 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         };
     }
     eprint!("{}", describe(&recovered, args.give_up));
-    if !args.give_up && !recovered.given_up().is_empty() {
+    let is_refused = recovered.missed.as_ref().is_some_and(|missed| missed.refusal.is_some());
+    if is_refused || (!args.give_up && !recovered.given_up().is_empty()) {
         return Err(CliError::Failed("nothing was changed".to_owned()));
     }
     let question = format!("Are {} lost for good?", list(&recovered.lost));
@@ -178,7 +217,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         return Err(CliError::Failed("nothing was changed".to_owned()));
     }
     // The question may have waited for long.
-    if !ask_plan(&client).await?.1.given_up().is_subset(&recovered.given_up()) {
+    if !ask_plan(&client, args.exceptions).await?.1.given_up().is_subset(&recovered.given_up()) {
         let why = "more would be given up than was shown, so nothing was changed: run this again";
         return Err(CliError::Failed(why.to_owned()));
     }
@@ -186,7 +225,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
     let answer = ask(
         &client,
         "/v1/cluster/recover",
-        &json!({ "lost": recovered.lost, "give_up": args.give_up }),
+        &args.exceptions.add_to(json!({ "lost": recovered.lost, "give_up": args.give_up })),
     )
     .await?;
     if args.output.format == Format::Json {
@@ -235,8 +274,8 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
 }
 
 /// The plan as the node has sent it, and parsed.
-async fn ask_plan(client: &Client) -> Result<(serde_json::Value, Recovered), CliError> {
-    let plan = ask(client, "/v1/cluster/recover", &json!({ "dry_run": true })).await?;
+async fn ask_plan(client: &Client, but: ExceptionArgs) -> Result<(Value, Recovered), CliError> {
+    let plan = ask(client, "/v1/cluster/recover", &but.add_to(json!({ "dry_run": true }))).await?;
     let recovered: Recovered = serde_json::from_value(plan.clone())
         .map_err(|e| CliError::Failed(format!("invalid answer: {e}")))?;
     Ok((plan, recovered))
@@ -244,7 +283,7 @@ async fn ask_plan(client: &Client) -> Result<(serde_json::Value, Recovered), Cli
 
 /// The id of the latest loss that is on record. Old nodes record none.
 async fn latest_loss(client: &Client) -> Option<u64> {
-    let losses: serde_json::Value = client.get_json("/v1/cluster/losses", &[]).await.ok()?;
+    let losses: Value = client.get_json("/v1/cluster/losses", &[]).await.ok()?;
     losses["data"].as_array()?.iter().filter_map(|loss| loss["id"].as_u64()).max()
 }
 
@@ -349,14 +388,27 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         );
     }
     text.push_str("\nIf this node was down or cut off, the changes that it missed are undone:\n");
-    text.push_str("- deleted events and forgotten people return;\n");
+    text.push_str(match (&recovered.missed, recovered.metadata) {
+        (Some(_), _) => {
+            "- deleted events and dashboard links return, and newer keys do not work;\n"
+        }
+        (None, false) => "- deleted events and forgotten people return;\n",
+        // An older node looks nothing up.
+        (None, true) => {
+            "- deleted events and forgotten people return, and revoked keys work again;\n"
+        }
+    });
     if recovered.metadata {
-        text.push_str("- revoked keys work again;\n");
         text.push_str("- its old retention deletes data at once (tallymesh cluster settings);\n");
     }
     text.push_str(
         "- newer counts in ClickHouse, if you use it, are overwritten: copy them first.\n",
     );
+    if let Some(Missed { notes, refusal }) = &recovered.missed {
+        let refusal = refusal.iter().map(|why| format!("The recovery is refused: {why}."));
+        text.push('\n');
+        text.extend(notes.iter().cloned().chain(refusal).map(|line| line + "\n"));
+    }
     text
 }
 

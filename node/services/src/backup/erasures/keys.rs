@@ -8,11 +8,14 @@ use std::sync::Arc;
 
 use tallymesh_cluster::meta::MetaState;
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::rfc3339;
 
 use super::{ErasureLog, FOLDER, Name};
 
 pub(super) const REVOKED: &str = "revoked";
 pub(super) const REPLACED: &str = "replaced";
+/// Maximum number of keys that are named in a line.
+const LISTED_MAX: usize = 10;
 
 /// What becomes of the API keys of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +49,16 @@ impl RestoredKeys {
     pub fn unchanged(state: &MetaState) -> Self {
         let (has_any, has_admin) = (!state.keys.is_empty(), state.has_admin_key(None));
         Self { ended: BTreeMap::new(), has_any, has_admin }
+    }
+
+    /// Names the first keys that end, each with its time.
+    pub fn listed(&self) -> String {
+        let shown = self.ended.iter().take(LISTED_MAX);
+        let mut all = Vec::from_iter(shown.map(|(id, ms)| format!("{id} at {}", rfc3339(*ms))));
+        if self.ended.len() > LISTED_MAX {
+            all.push(format!("and {} more", self.ended.len() - LISTED_MAX));
+        }
+        all.join(", ")
     }
 }
 

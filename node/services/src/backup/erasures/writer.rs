@@ -26,7 +26,7 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// another node has written the same object.
 const TOLD_AFTER: Duration = Duration::from_secs(5);
 /// Requests are kept from this long before the oldest backup, in case a node's clock was behind.
-const MARGIN_MS: i64 = HOUR_MS;
+pub(super) const MARGIN_MS: i64 = HOUR_MS;
 
 /// The objects in a place, and its newest backup when they were listed.
 type Listed = Option<(String, BTreeSet<Name>)>;

@@ -45,14 +45,20 @@ async fn the_files_of_a_lost_shard_stay_until_the_loss_is_dismissed() {
         plan.is_ok_and(|plan| plan.lost.len() == 1 && plan.shards.len() == 1)
     })
     .await;
-    let refused =
-        cluster.recover(&by, &gone, false, repeat).await.expect_err("it would be stranded");
+    let refused = cluster
+        .recover(&by, &gone, false, Some(Default::default()), repeat)
+        .await
+        .expect_err("it would be stranded");
     assert!(refused.0.contains("--give-up"), "{refused:?}");
     let changing = router.local().lock_replicas().await;
-    let pending = tokio::time::timeout(PATIENCE, cluster.recover(&by, &gone, true, repeat)).await;
+    let pending = tokio::time::timeout(
+        PATIENCE,
+        cluster.recover(&by, &gone, true, Some(Default::default()), repeat),
+    )
+    .await;
     pending.expect("it must not wait to run later").expect_err("the node is busy");
     drop(changing);
-    cluster.recover(&by, &gone, true, repeat).await.expect("recovers");
+    cluster.recover(&by, &gone, true, Some(Default::default()), repeat).await.expect("recovers");
     until("it begins again", async || led(router).contains(&shard)).await;
 
     assert_eq!(other.history.sees_store(&other.router).await, Ok(true));

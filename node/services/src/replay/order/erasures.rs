@@ -3,7 +3,7 @@
 //!
 //! An order that is removed leaves a small document, which is never changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange, REPLAYS};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::tenant::Tenant;
 
-use super::{ForgottenPerson, Order};
+use super::{ForgottenPerson, Order, PEOPLE_MAX, add_to, all};
 use crate::documents::doubts::{self, Doubts};
 
 const KIND: &str = "forgotten";
@@ -33,13 +33,23 @@ pub struct Erasure {
     /// See [`Order::repeats_ms`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     repeats_ms: Option<i64>,
+    /// Set if it only repeats requests after a recovery: the last arrival that they have reached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reaches_ms: Option<i64>,
 }
 
 impl Erasure {
     fn of(order: &Order) -> Option<Self> {
         let Order { began_ms, repeats_ms, .. } = *order;
         let (ended_ms, people) = (order.ended_ms.unwrap_or(i64::MAX), order.people().to_vec());
-        (!people.is_empty()).then_some(Self { began_ms, ended_ms, people, repeats_ms })
+        let back = order.back.as_ref()?;
+        let reaches_ms = back.each_by_ms.iter().copied().max();
+        (!people.is_empty()).then_some(Self { began_ms, ended_ms, people, repeats_ms, reaches_ms })
+    }
+
+    /// Whether it deletes more than earlier requests have.
+    pub fn is_new(&self) -> bool {
+        self.reaches_ms.is_none()
     }
 
     /// The time by which repeats select it.
@@ -81,6 +91,42 @@ impl Erasures {
         let people = BTreeSet::from_iter(later.flat_map(|erasure| erasure.people.iter().copied()));
         people.into_iter().collect()
     }
+}
+
+/// Adds orders to a copy of the metadata for the requests that had not ended before a time, unless
+/// running ones reach as far. Returns the commands that do so.
+pub(super) fn repeat_kept(state: &mut MetaState, since_ms: i64, now_ms: i64) -> Vec<MetaCommand> {
+    let mut commands = Vec::new();
+    for tenant in Vec::from_iter(state.tenants.keys().cloned()) {
+        let kept = state.documents.of(tenant.as_str(), KIND);
+        let kept = kept.filter_map(|(_, of)| of.parsed::<Erasure>());
+        let (mut people, mut counts_at_ms) = (BTreeMap::new(), i64::MIN);
+        for erasure in kept.filter(|erasure| erasure.ended_ms >= since_ms) {
+            let until_ms = erasure.reaches_ms.unwrap_or(erasure.ended_ms);
+            counts_at_ms = counts_at_ms.max(erasure.counts_at_ms());
+            for person in &erasure.people {
+                let known_ms = people.entry(*person).or_insert(until_ms);
+                *known_ms = until_ms.max(*known_ms);
+            }
+        }
+        for order in all(state, &tenant).iter().filter(|order| order.is_running()) {
+            for (person, until_ms) in order.people_until(order.reaches_ms()) {
+                if people.get(&person) <= Some(&until_ms) {
+                    people.remove(&person);
+                }
+            }
+        }
+        // The queue has no say, since no client can try again. These are bounded as it is.
+        for some in Vec::from_iter(people).chunks(PEOPLE_MAX) {
+            let (some, times): (Vec<_>, _) = some.iter().copied().unzip();
+            let order = Order::forgetting(state, rand::random(), &tenant, &some, now_ms);
+            match add_to(state, &tenant, order.sparing_after(times).repeating(counts_at_ms)) {
+                Ok(command) => commands.push(command),
+                Err(error) => tracing::error!(%tenant, error, "cannot forget people again"),
+            }
+        }
+    }
+    commands
 }
 
 /// Keeps the requests among some orders of `state` that are about to be removed.
@@ -152,7 +198,7 @@ pub(crate) mod tests {
     use rand::rngs::StdRng;
     use tallymesh_cluster::meta::tenants::TenantRecord;
 
-    use super::super::{begin, remove};
+    use super::super::{begin, remove, repeat};
     use super::*;
     use crate::config::Config;
     use crate::node::machine::{Machine, node_options};
@@ -230,6 +276,22 @@ pub(crate) mod tests {
         assert_eq!(times(router.agreed().state(), "default"), (vec![2, 3, 4], Some(1)));
         assert_eq!(Erasures::of(router.agreed().state(), &of).unknown_until_ms, Some(9));
         router.shutdown().await;
+    }
+
+    #[test]
+    fn a_shard_that_is_set_back_repeats_requests_whose_orders_are_gone_once() {
+        let mut state = state();
+        for (at_ms, people) in [(1_000, &[1, 2][..]), (2_000, &[2, 3]), (3_000, &[3, 4])] {
+            forget(&mut state, "default", at_ms, people);
+        }
+        let set_back = [(0, 2_100), (1, 9_000)].into();
+        for command in repeat(&state, &set_back, 9_000).unwrap() {
+            state.apply(command).unwrap();
+        }
+        let orders = all(&state, &tenant("default"));
+        let people = Vec::from_iter(orders.iter().flat_map(|order| order.people_until(i64::MAX)));
+        assert_eq!(people, [(2, 2_100), (3, 3_100), (4, 3_100)].map(|(n, ms)| (person(n), ms)));
+        assert_eq!(repeat(&state, &set_back, 9_001), Ok(Vec::new()), "a second run");
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::documents::doubts::{self, Deleted, Doubts};
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
 /// Assumed maximum difference between the clocks of nodes, in milliseconds.
-pub(in crate::replay) const SKEW_MS_MAX: i64 = 60_000;
+pub(crate) const SKEW_MS_MAX: i64 = 60_000;
 
 /// Copies the order in a document, which takes far less time than parsing it.
 fn order_in(document: &Document) -> Option<Order> {
@@ -112,20 +112,27 @@ pub fn resume(
     Ok(())
 }
 
-/// Adds an order to restored metadata. It replaces no other, so its name may get a number.
+/// Adds an order to a copy of the metadata, and returns the command that does so. It replaces no
+/// other order, so its name may get a number.
 ///
 /// # Errors
 /// The metadata state refuses the change.
-pub fn add_to(state: &mut MetaState, tenant: &Tenant, mut order: Order) -> Result<(), String> {
+pub fn add_to(
+    state: &mut MetaState,
+    tenant: &Tenant,
+    mut order: Order,
+) -> Result<MetaCommand, String> {
     let (name, mut repeat) = (order.definition.name.clone(), 1);
     while state.documents.get(tenant.as_str(), REPLAYS, &order.definition.name).is_some() {
         repeat += 1;
         order.definition.name = format!("{name} ({repeat})");
     }
-    state.apply(command(tenant, 0, &order.definition.name, Some(&order), order.began_ms)?)
+    let command = command(tenant, 0, &order.definition.name, Some(&order), order.began_ms)?;
+    state.apply(command.clone()).map(|()| command)
 }
 
 /// The commands that have shards repeat their part in the orders that they may have forgotten.
+/// That includes requests to forget people whose orders are gone.
 /// `set_back` has the time that each of them goes back to, in UTC milliseconds.
 ///
 /// # Errors
@@ -149,6 +156,12 @@ pub fn repeat(
             }
             commands.push(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?);
         }
+    }
+    if let Some(since_ms) = set_back.values().min() {
+        let mut then = state.clone();
+        // One that is refused will be so again when it is proposed.
+        commands.iter().for_each(|command| drop(then.apply(command.clone())));
+        commands.extend(erasures::repeat_kept(&mut then, *since_ms, at_ms));
     }
     Ok(commands)
 }
@@ -258,7 +271,8 @@ async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
             continue;
         };
         let Some(back) = order.back.as_mut().filter(|back| back.people != left) else { continue };
-        back.people = left;
+        // It never runs again, so it needs no times.
+        (back.people, back.each_by_ms) = (left, Vec::new());
         let rest = Some(&order).filter(|order| !order.people().is_empty());
         let change = command(tenant, version, name, rest, router.clock().wall_ms())?;
         match router.decide(change).await {

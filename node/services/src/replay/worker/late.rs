@@ -58,12 +58,13 @@ impl Replays {
         let mut events = all.without_older_than(order.began_ms.saturating_sub(SKEW_MS_MAX));
         events.left.retain(|kept| kept.file.tenant == tenant.as_str());
         let (tenant, has_sent) =
-            (tenant.clone(), ForgottenPerson::matcher(order.people(), identities));
+            (tenant.clone(), ForgottenPerson::matcher(order.people(), &[], identities));
         let (router, history) = (self.router.clone(), self.history.clone());
         let search = move || -> Result<(), ScanStopped> {
             let stop_at_theirs = |of: &str, raw: &RawEvent<'_>| {
-                let is_theirs =
-                    of == tenant.as_str() && has_sent(&raw.event) && events.is_kept(of, raw);
+                let is_theirs = of == tenant.as_str()
+                    && has_sent(&raw.event, raw.received_ms)
+                    && events.is_kept(of, raw);
                 if is_theirs { Err(ScanStopped::Cancelled) } else { Ok(()) }
             };
             events.read(u64::MAX, &mut |key, raw| stop_at_theirs(key.tenant, raw))?;
