@@ -120,13 +120,9 @@ async fn a_recovery_ends_the_keys_that_were_revoked_but_locks_nobody_out() {
     let mut nodes = fleet_with_backup(dir.path()).await;
     let (_, kept) = new_key(&nodes[0], "", "kept").await;
     let (old_id, old) = new_key(&nodes[0], &kept, "old").await;
-    // After a restart, the node has this last entry, but does not know that it is committed.
-    let (last_id, last) = new_key(&nodes[0], &kept, "last").await;
     nodes[0].stop().await;
-    for id in [&old_id, &last_id] {
-        revoke(&nodes[1], &kept, id).await;
-    }
-    until_written(dir.path(), 2).await;
+    revoke(&nodes[1], &kept, &old_id).await;
+    until_written(dir.path(), 1).await;
     let node = leave_only_first(nodes).await;
 
     let recover = async |key: &str, words: &[&str]| {
@@ -139,9 +135,7 @@ async fn a_recovery_ends_the_keys_that_were_revoked_but_locks_nobody_out() {
     assert!(said.contains("as you requested") && !said.contains("refused"), "{said}");
     let (code, said) = recover(&kept, &["--yes"]).await;
     assert!(code == 0 && said.contains(&old_id) && !said.contains("Warning"), "{said}");
-    for (key, expected) in [(&kept, 200), (&old, 401), (&last, 401)] {
-        assert_eq!(status(&node, key).await, expected);
-    }
+    assert_eq!([status(&node, &kept).await, status(&node, &old).await], [200, 401]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -442,8 +442,12 @@ pub mod planted {
 #[cfg(test)]
 mod tests {
     use tallymesh_protocol::hash::ShardId;
+    use tallymesh_replica::raft::recovery::make_only_voter;
+    use tallymesh_storage::clock::SystemClock;
     use tallymesh_storage::disk::SimDisk;
+    use tallymesh_storage::wal::{Wal, WalOptions, WalThread};
 
+    use super::super::META;
     use super::*;
 
     #[test]
@@ -461,6 +465,22 @@ mod tests {
                 "byte {at}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn the_end_of_the_log_is_read_without_being_applied() {
+        let (disk, dir) = (Arc::new(SimDisk::new()), Path::new("/meta"));
+        let clock = Arc::new(SystemClock::new());
+        let opened = Wal::open(disk.clone(), clock, dir, WalOptions::default()).expect("opens");
+        let (wal, _writer) = (opened.wal, WalThread::spawn(opened.writer).expect("starts"));
+        let evict = |before_ms| encode(MetaCommand::EvictRawEvents { before_ms }).expect("JSON").0;
+        let commands = vec![evict(1), "of a newer build".into(), evict(2)];
+        make_only_voter(&wal, META, 1, Peer::default(), commands, 0).await.expect("writes");
+        let (stop, durable) = (StopReason::new(META), watch::Sender::new(None));
+        let files = TopFiles::new(disk, dir, None);
+        let machine = MetaMachine::open(files, Blocking::Inline, stop, durable).expect("opens");
+        let at_end = machine.state_at_end_of(&LogEnd::new(&wal, META)).expect("reads");
+        assert_eq!((machine.state().evicted_raw_ms, at_end.evicted_raw_ms), (None, Some(2)));
     }
 
     #[tokio::test]

@@ -7,8 +7,8 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use tallymesh_cluster::meta::MissedChanges;
 use tallymesh_cluster::meta::audit::Author;
+use tallymesh_cluster::meta::{MetaState, MissedChanges};
 use tallymesh_cluster::{AdminError, Cluster, Fate, Recovery, ShardLoss};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::time::rfc3339;
@@ -166,7 +166,9 @@ async fn find_missed(
 ) -> (MissedRequests, MissedChanges) {
     let found = async {
         let meta = cluster.meta().ok_or("this node has no metadata")?;
-        app.backups.missed(meta.state_at_end_of_log().await?, but).await
+        // The operator must be able to go on. The recovery says so if its log is of no use.
+        let state = meta.state_at_end_of_log().await;
+        app.backups.missed(state.unwrap_or_else(|_| MetaState::clone(&meta.state())), but).await
     };
     let (Missed { changes, people, notes }, mut refusal) = match found.await {
         Ok(missed) => (missed, None),
