@@ -31,6 +31,8 @@ const VALUE_BYTES_MAX: usize = 8 << 10;
 /// The action of entries about the definitions of metrics.
 pub(super) const DEFINITIONS_CHANGE: &str = "definitions.change";
 const KEY_REVOKE: &str = "key.revoke";
+/// The field of an entry that lists the keys which have ended with a dashboard.
+const LINKS_ENDED: &str = "links_ended";
 
 /// Who asked for a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,12 +115,20 @@ impl AuditLog {
     /// The ids of the keys that the retained entries revoke, with the times in UTC milliseconds.
     pub fn revoked_keys(&self) -> impl Iterator<Item = (String, i64)> {
         // Searching is much cheaper than parsing.
-        self.entries.iter().filter(|entry| entry.text.contains(KEY_REVOKE)).filter_map(|entry| {
-            let entry = serde_json::from_str::<Value>(&entry.text).ok()?;
-            let at = entry["time"].as_str()?.parse::<Timestamp>().ok()?;
-            let id = entry["object"].as_str().filter(|_| entry["action"] == KEY_REVOKE)?;
-            Some((id.to_owned(), at.as_millisecond()))
-        })
+        let may_revoke = |text: &&str| text.contains(KEY_REVOKE) || text.contains(LINKS_ENDED);
+        let revoked = |text: &str| {
+            let entry = serde_json::from_str::<Value>(text).ok()?;
+            let at_ms = entry["time"].as_str()?.parse::<Timestamp>().ok()?.as_millisecond();
+            let key = (entry["action"] == KEY_REVOKE).then(|| &entry["object"]);
+            let ids = key.into_iter().chain(entry[LINKS_ENDED].as_array().into_iter().flatten());
+            Some(Vec::from_iter(ids.filter_map(|id| Some((id.as_str()?.to_owned(), at_ms)))))
+        };
+        self.entries
+            .iter()
+            .map(|entry| &*entry.text)
+            .filter(may_revoke)
+            .filter_map(revoked)
+            .flatten()
     }
 
     /// Whether the hash chain is unbroken.
@@ -215,7 +225,7 @@ pub fn with_audit_entry(
         before.retain(|one| !same.contains(one));
         after.retain(|one| !same.contains(one));
     }
-    let entry = json!({
+    let mut entry = json!({
         "time": rfc3339(at_ms),
         "key": by.key,
         "address": by.address,
@@ -224,6 +234,10 @@ pub fn with_audit_entry(
         "before": short(before),
         "after": short(after),
     });
+    if matches!(command, MetaCommand::Document(_)) && then.keys.len() < state.keys.len() {
+        let ended = state.keys.keys().filter(|id| !then.keys.contains_key(*id));
+        entry[LINKS_ENDED] = json!(Vec::from_iter(ended));
+    }
     Ok(MetaCommand::Audited { entry: entry.to_string(), command: Box::new(command) })
 }
 

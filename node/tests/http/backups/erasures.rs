@@ -266,6 +266,39 @@ async fn a_fleet_writes_requests_while_the_node_that_made_the_backup_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removed_dashboard_comes_back_without_its_links() {
+    let mut node = TestNode::start().await;
+    let place = node.dir().join("backups");
+    for name in ["gone", "kept"] {
+        let panel = json!({"id": "a", "title": "A", "kind": "query", "query": {"metric": "a"}});
+        let board = json!({"title": name, "panels": [panel]});
+        let saved = node.put_json(&format!("/v1/dashboards/{name}"), &board).await;
+        assert!(saved.is_ok(), "{saved:?}");
+    }
+    let admin = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await.body["key"].take();
+    let (admin, mut links) = (admin.as_str().expect("a key"), Vec::new());
+    for name in ["gone", "kept"] {
+        let link = json!({"scopes": ["query"], "queries": [format!("dashboard:{name}")]});
+        let made = answer(node.request(Method::POST, "/v1/keys").json(&link).bearer_auth(admin));
+        let made = made.await.body;
+        links.push(made["key"].as_str().unwrap_or_else(|| panic!("{made}")).to_owned());
+    }
+    let words = ["backup", "--key", admin, place.to_str().expect("is text")];
+    assert_eq!(run_command(&words, &node.url("")).await.0, 0);
+    let remove = node.request(Method::DELETE, "/v1/dashboards/gone").bearer_auth(admin);
+    assert!(answer(remove).await.status < 300);
+    until_written(&place, 1).await;
+
+    restore(&mut node, &place, "restored", &[]).await;
+    for (name, key, expected) in
+        [("gone", admin, 200), ("gone", &links[0], 401), ("kept", &links[1], 200)]
+    {
+        let get = node.request(Method::GET, &format!("/v1/dashboards/{name}")).bearer_auth(key);
+        assert_eq!(answer(get).await.status, expected, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_key_stays_revoked_and_a_cluster_without_a_valid_one_stays_closed() {
     let mut node = TestNode::start().await;
     let place = node.dir().join("backups");

@@ -390,7 +390,7 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
     text.push_str("\nIf this node was down or cut off, the changes that it missed are undone:\n");
     text.push_str(match (&recovered.missed, recovered.metadata) {
         (Some(_), _) => {
-            "- deleted events and dashboard links return, and newer keys do not work;\n"
+            "- deleted events and removed dashboards return, and newer keys do not work;\n"
         }
         (None, false) => "- deleted events and forgotten people return;\n",
         // An older node looks nothing up.
