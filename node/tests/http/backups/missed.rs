@@ -1,7 +1,7 @@
 //! `cluster recover` and `salvage` repeat the requests that are on record beside the backups, and
 //! that their node lacks.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -56,6 +56,18 @@ async fn revoke(node: &TestNode, by: &str, id: &str) {
 
 async fn status(node: &TestNode, key: &str) -> u16 {
     call(node, key, Method::GET, "/v1/keys", Value::Null).await.status
+}
+
+/// Waits until the file with a node's metadata has a key, and returns its path.
+async fn until_saved(node: &TestNode, id: &str) -> PathBuf {
+    let path = node.dir().join("data/metadata.json");
+    in_time("the saved metadata", async {
+        while !std::fs::read_to_string(&path).is_ok_and(|saved| saved.contains(id)) {
+            pause().await;
+        }
+    })
+    .await;
+    path
 }
 
 /// Stops the others, and starts the first node, which is down, by itself.
@@ -120,6 +132,8 @@ async fn a_recovery_ends_the_keys_that_were_revoked_but_locks_nobody_out() {
     let mut nodes = fleet_with_backup(dir.path()).await;
     let (_, kept) = new_key(&nodes[0], "", "kept").await;
     let (old_id, old) = new_key(&nodes[0], &kept, "old").await;
+    // Otherwise it might not accept that key after its restart.
+    until_saved(&nodes[0], &old_id).await;
     nodes[0].stop().await;
     revoke(&nodes[1], &kept, &old_id).await;
     until_written(dir.path(), 1).await;
@@ -150,13 +164,7 @@ async fn salvage_repeats_lost_requests_and_spares_what_their_people_have_sent_si
     back_up(&node, json!({"url": place})).await;
     let (_, kept) = new_key(&node, "", "kept").await;
     let (id, leaked) = new_key(&node, &kept, "leaked").await;
-    let metadata = data.join("metadata.json");
-    in_time("the saved metadata", async {
-        while !std::fs::read_to_string(&metadata).is_ok_and(|saved| saved.contains(&id)) {
-            pause().await;
-        }
-    })
-    .await;
+    let metadata = until_saved(&node, &id).await;
     std::fs::copy(&metadata, &old).expect("copies");
     let ask = async |node: &TestNode, method, path: &str, body| {
         let answer = call(node, &kept, method, path, body).await;
