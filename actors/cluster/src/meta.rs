@@ -310,8 +310,8 @@ pub enum MetaCommand {
     },
 }
 
-/// Changes that were lost with the end of the metadata's log, but are known from elsewhere. They are
-/// written together with their recovery, which cannot be run again once it has succeeded.
+/// Changes that were lost with the end of the metadata's log, but are known from elsewhere. They
+/// are written together with their recovery, which cannot be run again once it has succeeded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissedChanges {
     /// The ids of API keys, and when they expire in UTC milliseconds. They are not removed, because

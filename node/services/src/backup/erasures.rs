@@ -173,7 +173,10 @@ impl<'a> ErasureLog<'a> {
             let (mut skipped, mut latest) = (BTreeSet::new(), HashMap::new());
             for erasure in &seen.known {
                 skipped.insert(object(tag, erasure.began_ms, &erasure.people).0);
-                latest.extend(erasure.people.iter().map(|person| (*person, erasure.began_ms)));
+                for (person, began_ms) in erasure.people_until(erasure.began_ms) {
+                    let known_ms = latest.entry(person).or_insert(began_ms);
+                    *known_ms = began_ms.max(*known_ms);
+                }
             }
             let is_new = |name: &&Name| {
                 let seen_ms =

@@ -169,6 +169,13 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn the_repeat_of_an_earlier_request_does_not_settle_one_that_has_failed() {
+        let repeat = request(9, &[1, 2]).sparing_after(vec![4, 6]);
+        let orders = [failed(5, &[1, 2]), Order { ended_ms: Some(10), ..repeat }];
+        assert_eq!(people_left(&orders)[0].1, [person(1)]);
+    }
+
+    #[test]
     fn a_full_pass_is_followed_by_another_even_if_a_new_leader_knows_nothing_of_it() {
         let mut order = request(1, &[7]);
         report(&mut order, 0, Stage::Ready, PASS_EVENTS);

@@ -171,7 +171,9 @@ impl ForgottenPerson {
         identities: IdentityKeys,
     ) -> impl Fn(&Event<'_>, i64) -> bool + use<> {
         let (users, devices): (BTreeMap<u64, i64>, BTreeMap<u64, i64>) =
-            with_times(people, each_by_ms).map(|(of, ms)| ((of.0, ms), (of.1, ms))).unzip();
+            with_times(people, each_by_ms, i64::MAX)
+                .map(|(of, ms)| ((of.0, ms), (of.1, ms)))
+                .unzip();
         move |event, received_ms| {
             let (user, device) = (event.user_id.as_deref(), event.anonymous_id.as_deref());
             user.and_then(|id| users.get(&identities.user(id))) >= Some(&received_ms)
@@ -204,8 +206,10 @@ impl ForgottenPerson {
 fn with_times(
     people: &[ForgottenPerson],
     each_by_ms: &[i64],
+    until_ms: i64,
 ) -> impl Iterator<Item = (ForgottenPerson, i64)> {
-    people.iter().copied().zip(each_by_ms.iter().copied().chain(std::iter::repeat(i64::MAX)))
+    let times = each_by_ms.iter().map(move |by_ms| until_ms.min(*by_ms));
+    people.iter().copied().zip(times.chain(std::iter::repeat(until_ms)))
 }
 
 impl Order {
@@ -318,7 +322,7 @@ impl Order {
     /// Its people, each with a time in UTC milliseconds: `until_ms`, unless theirs is earlier.
     pub fn people_until(&self, until_ms: i64) -> impl Iterator<Item = (ForgottenPerson, i64)> {
         let each_by_ms = self.back.as_ref().map_or(&[][..], |back| &back.each_by_ms);
-        with_times(self.people(), each_by_ms).map(move |(of, by_ms)| (of, by_ms.min(until_ms)))
+        with_times(self.people(), each_by_ms, until_ms)
     }
 
     pub fn has_failed_to_forget(&self) -> bool {

@@ -179,8 +179,8 @@ async fn find_missed(
         |id: &&String| changes.ended_keys.get(*id).is_some_and(|ms| *ms <= app.now_ms());
     if let Some(id) = by.key.as_ref().filter(has_ended) {
         refusal = Some(format!(
-            "the key {id} of this request has ended while this node was away. Use another one, such \
-             as your own in TALLYMESH_AUTH__ADMIN_KEY after a restart of this node, or pass \
+            "the key {id} of this request has ended while this node was away. Use another one, \
+             such as your own in TALLYMESH_AUTH__ADMIN_KEY after a restart of this node, or pass \
              --with-revoked-keys"
         ));
     }

@@ -211,6 +211,8 @@ fn is_retry(
     repeats_ms: Option<i64>,
 ) -> bool {
     (running.people(), running.repeats_ms) == (people, repeats_ms)
+        // After a recovery, an order may leave the newer events.
+        && running.reaches_ms() == i64::MAX
         && app.now_ms() - running.began_ms < RETRY_WITHIN_MS
 }
 

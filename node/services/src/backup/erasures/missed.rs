@@ -19,8 +19,8 @@ use crate::replay::order::erasures::Erasures;
 
 /// How long the place may take to be opened and read. The cluster is down meanwhile.
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
-const SPARSE: &str = "Warning: without `backup.url`, only the node that made the last backup records \
-                      requests. If that was this one, none that it has missed are on record.";
+const SPARSE: &str = "Warning: without `backup.url`, only the node that made the last backup \
+                      records requests. If that was this one, none that it missed are on record.";
 
 /// Which requests the operator does not want to be repeated.
 #[derive(Clone, Copy, Debug, Default)]
@@ -207,8 +207,8 @@ impl Missed {
             keys.listed()
         ));
         if had_admin && !keys.has_admin {
-            let note = "Warning: none of its admin keys stays valid. To create one, give the node a \
-                        key of your own in TALLYMESH_AUTH__ADMIN_KEY.";
+            let note = "Warning: none of its admin keys stays valid. To create one, give the node \
+                        a key of your own in TALLYMESH_AUTH__ADMIN_KEY.";
             self.notes.push(note.to_owned());
         }
         self.changes.ended_keys = keys.ended;
@@ -221,7 +221,7 @@ impl Missed {
 fn seen_ms(state: &MetaState) -> i64 {
     let of_tenant = |tenant| {
         let Erasures { known, dropped_until_ms, .. } = Erasures::of(state, tenant);
-        known.last().map(|last| last.began_ms).max(dropped_until_ms)
+        known.iter().rfind(|of| of.is_new()).map(|last| last.began_ms).max(dropped_until_ms)
     };
     let backup_ms = Record::of(state).last.map(|last| last.made_ms);
     state.tenants.keys().filter_map(of_tenant).chain(backup_ms).max().unwrap_or(0)
@@ -274,5 +274,8 @@ mod tests {
         let log = ErasureLog::new(&place, "c");
         log.write(&away, 0, &mut BTreeSet::new()).await.unwrap();
         assert_eq!(log.since(&current, 0).await, Ok(Default::default()), "a restore");
+        forget(&mut current, "default", 20 * HOUR_MS, &[2]);
+        log.write(&current, 0, &mut BTreeSet::new()).await.unwrap();
+        assert!(notes(&url, &away).await.contains("forgets 1 person"), "the repeat ends earlier");
     }
 }

@@ -13,7 +13,7 @@ use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange, REPLAYS};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::tenant::Tenant;
 
-use super::{ForgottenPerson, Order, PEOPLE_MAX, add_to, all};
+use super::{EventDeletion, ForgottenPerson, Order, PEOPLE_MAX, add_to, all, with_times};
 use crate::documents::doubts::{self, Doubts};
 
 const KIND: &str = "forgotten";
@@ -33,23 +33,31 @@ pub struct Erasure {
     /// See [`Order::repeats_ms`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     repeats_ms: Option<i64>,
-    /// Set if it only repeats requests after a recovery: the last arrival that they have reached.
+    /// See [`EventDeletion`] for these two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    reaches_ms: Option<i64>,
+    arrived_by_ms: Option<i64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    each_by_ms: Vec<i64>,
 }
 
 impl Erasure {
     fn of(order: &Order) -> Option<Self> {
         let Order { began_ms, repeats_ms, .. } = *order;
         let (ended_ms, people) = (order.ended_ms.unwrap_or(i64::MAX), order.people().to_vec());
-        let back = order.back.as_ref()?;
-        let reaches_ms = back.each_by_ms.iter().copied().max();
-        (!people.is_empty()).then_some(Self { began_ms, ended_ms, people, repeats_ms, reaches_ms })
+        let EventDeletion { arrived_by_ms, ref each_by_ms, .. } = *order.back.as_ref()?;
+        let each_by_ms = each_by_ms.clone();
+        let erasure = Self { began_ms, ended_ms, people, repeats_ms, arrived_by_ms, each_by_ms };
+        (!erasure.people.is_empty()).then_some(erasure)
     }
 
-    /// Whether it deletes more than earlier requests have.
+    /// Whether it deletes more than earlier requests have, unlike the repeat of a recovery.
     pub fn is_new(&self) -> bool {
-        self.reaches_ms.is_none()
+        self.each_by_ms.is_empty()
+    }
+
+    /// See [`Order::people_until`].
+    pub fn people_until(&self, until_ms: i64) -> impl Iterator<Item = (ForgottenPerson, i64)> {
+        with_times(&self.people, &self.each_by_ms, until_ms)
     }
 
     /// The time by which repeats select it.
@@ -102,10 +110,10 @@ pub(super) fn repeat_kept(state: &mut MetaState, since_ms: i64, now_ms: i64) -> 
         let kept = kept.filter_map(|(_, of)| of.parsed::<Erasure>());
         let (mut people, mut counts_at_ms) = (BTreeMap::new(), i64::MIN);
         for erasure in kept.filter(|erasure| erasure.ended_ms >= since_ms) {
-            let until_ms = erasure.reaches_ms.unwrap_or(erasure.ended_ms);
+            let reaches_ms = erasure.arrived_by_ms.unwrap_or(erasure.ended_ms);
             counts_at_ms = counts_at_ms.max(erasure.counts_at_ms());
-            for person in &erasure.people {
-                let known_ms = people.entry(*person).or_insert(until_ms);
+            for (person, until_ms) in erasure.people_until(reaches_ms) {
+                let known_ms = people.entry(person).or_insert(until_ms);
                 *known_ms = until_ms.max(*known_ms);
             }
         }
@@ -292,6 +300,21 @@ pub(crate) mod tests {
         let people = Vec::from_iter(orders.iter().flat_map(|order| order.people_until(i64::MAX)));
         assert_eq!(people, [(2, 2_100), (3, 3_100), (4, 3_100)].map(|(n, ms)| (person(n), ms)));
         assert_eq!(repeat(&state, &set_back, 9_001), Ok(Vec::new()), "a second run");
+    }
+
+    #[test]
+    fn a_second_recovery_deletes_no_more_than_the_first() {
+        let (mut state, of) = (state(), tenant("default"));
+        let order = |n| Order::forgetting(&state, n, &of, &[person(n), person(n + 1)], 500);
+        let (repeated, mut reopened) = (order(1).sparing_after(vec![10, 20]), order(3));
+        reopened.back.as_mut().unwrap().arrived_by_ms = Some(600);
+        let ended = [repeated, reopened].map(|order| Order { ended_ms: Some(900), ..order });
+        for change in changes(&state, &of, &ended) {
+            state.apply(MetaCommand::Document(change)).unwrap();
+        }
+        repeat_kept(&mut state, 0, 1_000);
+        let people = Vec::from_iter(all(&state, &of)[0].people_until(i64::MAX));
+        assert_eq!(people, [(1, 10), (2, 20), (3, 600), (4, 600)].map(|(n, ms)| (person(n), ms)));
     }
 
     #[test]

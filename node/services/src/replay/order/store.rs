@@ -247,14 +247,15 @@ pub(in crate::replay) fn people_left(orders: &[Order]) -> Vec<(&Order, Vec<Forgo
         return Vec::new();
     }
     let mut last_began_ms: HashMap<_, _> =
-        failed().flat_map(Order::people).map(|person| (person, i64::MIN)).collect();
+        failed().flat_map(Order::people).map(|person| (*person, i64::MIN)).collect();
     for order in orders.iter().filter(|order| !order.is_running()) {
-        for person in order.people() {
-            last_began_ms.entry(person).and_modify(|last| *last = order.began_ms.max(*last));
+        // The repeat of a recovery only stands in for the requests that it repeats.
+        for (person, began_ms) in order.people_until(order.began_ms) {
+            last_began_ms.entry(person).and_modify(|last| *last = began_ms.max(*last));
         }
     }
     let left = |order: &Order| {
-        let is_last = |person: &&ForgottenPerson| last_began_ms[person] <= order.began_ms;
+        let is_last = |person: &&ForgottenPerson| last_began_ms[*person] <= order.began_ms;
         order.people().iter().filter(is_last).copied().collect()
     };
     failed().map(|order| (order, left(order))).collect()
@@ -271,8 +272,9 @@ async fn settle_failed(router: &ShardRouter, tenant: &Tenant) -> Result<(), Stri
             continue;
         };
         let Some(back) = order.back.as_mut().filter(|back| back.people != left) else { continue };
-        // It never runs again, so it needs no times.
-        (back.people, back.each_by_ms) = (left, Vec::new());
+        let mut is_left = back.people.iter().map(|person| left.contains(person));
+        back.each_by_ms.retain(|_| is_left.next() == Some(true));
+        back.people = left;
         let rest = Some(&order).filter(|order| !order.people().is_empty());
         let change = command(tenant, version, name, rest, router.clock().wall_ms())?;
         match router.decide(change).await {
