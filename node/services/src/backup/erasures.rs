@@ -26,6 +26,7 @@ use tallymesh_lake::digest;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::place::Place;
+use super::vault::Vault;
 use crate::replay::order::ForgottenPerson;
 use crate::replay::order::erasures::Erasures;
 
@@ -92,6 +93,12 @@ pub struct ErasureLog<'a> {
 impl<'a> ErasureLog<'a> {
     pub fn new(place: &'a Place, cluster: &str) -> Self {
         Self { place, folder: format!("{FOLDER}/{cluster}") }
+    }
+
+    /// The requests beside these backups.
+    pub fn of(vault: &Vault<'a>) -> Self {
+        let (place, cluster) = vault.location();
+        Self::new(place, cluster)
     }
 
     fn path(&self, Name { tag, at_ms, digest }: &Name) -> String {

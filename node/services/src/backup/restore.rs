@@ -28,6 +28,7 @@ use tallymesh_storage::files::{FileRef, ShardFiles};
 use tallymesh_storage::shard::ShardState;
 use tallymesh_storage::shard::backup::{Destination, Lists, SnapshotContents, rewrite_manifest};
 
+use super::erasures::ErasureLog;
 pub use super::erasures::keys::RestoredKeys;
 pub use super::erasures::repeat::Forgotten;
 use super::erasures::repeat::{Reach, repeat};
@@ -250,7 +251,7 @@ async fn resume_orders(
     if choices.with_forgotten_people {
         return Ok(None);
     }
-    let later = vault.erasures().since(state, manifest.made_ms).await.map_err(|why| {
+    let later = ErasureLog::of(vault).since(state, manifest.made_ms).await.map_err(|why| {
         format!(
             "cannot read who was forgotten since the backup: {why}. Try again, or restore with \
              --with-forgotten-people and repeat those requests yourself"
@@ -269,7 +270,7 @@ async fn end_keys(
     if choices.with_revoked_keys {
         return Ok(RestoredKeys::unchanged(state));
     }
-    vault.erasures().end_keys(state, now_ms).await.map_err(|why| {
+    ErasureLog::of(vault).end_keys(state, now_ms).await.map_err(|why| {
         format!(
             "cannot read which API keys were revoked since the backup: {why}. Try again, or \
              restore with --with-revoked-keys and revoke them yourself"

@@ -5,7 +5,7 @@
 //! objects/CLUSTER/4/4f1c...                   pieces of files, named by digest and stored once
 //! ```
 //!
-//! With a key, both are encrypted ([`super::seal`]). Beside them is the [`ErasureLog`].
+//! With a key, both are encrypted ([`super::seal`]). Beside them are the [`super::erasures`].
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -15,7 +15,6 @@ use tallymesh_lake::digest;
 use tallymesh_protocol::time::rfc3339;
 use tokio::time::Instant;
 
-use super::erasures::ErasureLog;
 use super::manifest::{Manifest, Piece};
 use super::place::Place;
 use super::seal::{Seal, decrypted, is_sealed, needs_key};
@@ -83,8 +82,9 @@ impl<'a> Vault<'a> {
         self.seal.as_ref()
     }
 
-    pub fn erasures(&self) -> ErasureLog<'a> {
-        ErasureLog::new(self.place, &self.cluster)
+    /// Its place, and the id of its cluster.
+    pub(super) fn location(&self) -> (&'a Place, &str) {
+        (self.place, &self.cluster)
     }
 
     fn name_of(&self, id: &str) -> String {

@@ -4,6 +4,7 @@
 
 pub mod erasures;
 mod room;
+mod set_back;
 mod store;
 
 use std::collections::BTreeMap;
@@ -21,10 +22,11 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 pub use self::room::{BACK_KEPT_MAX, check_queue};
+pub use self::set_back::repeat;
 pub(crate) use self::store::SKEW_MS_MAX;
 pub use self::store::{
-    add_to, all, begin, ended_lately, find, is_incomplete, remove, repeat, resume, running,
-    running_by_now, update, update_as,
+    add_to, all, begin, ended_lately, find, is_incomplete, remove, resume, running, running_by_now,
+    update, update_as,
 };
 pub(super) use self::store::{everywhere, people_left};
 use super::days::LeftOut;

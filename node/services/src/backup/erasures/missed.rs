@@ -124,7 +124,7 @@ impl Missed {
         now_ms: i64,
     ) -> Result<Self, String> {
         let (vault, name) = (Vault::new(place, &state.cluster_id), place.name());
-        let (log, backups) = (vault.erasures(), vault.backups().await?);
+        let (log, backups) = (ErasureLog::of(&vault), vault.backups().await?);
         let Some((oldest, newest)) = backups.first().zip(backups.last()) else {
             return Ok(Self::unknown(&format!(
                 "{name} has no backup of this cluster, so no requests are on record"

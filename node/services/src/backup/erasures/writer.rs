@@ -115,9 +115,9 @@ impl Backups {
         let Some((oldest_ms, newest)) = oldest_ms.zip(backups.pop()) else { return Ok(None) };
         let mut there = match before.filter(|(backup, _)| *backup == newest) {
             Some((_, there)) => there,
-            None => vault.erasures().names().await?,
+            None => ErasureLog::of(&vault).names().await?,
         };
-        vault.erasures().write(state, oldest_ms - MARGIN_MS, &mut there).await?;
+        ErasureLog::of(&vault).write(state, oldest_ms - MARGIN_MS, &mut there).await?;
         *listed = Some((newest, there));
         Ok(Some(oldest_ms - MARGIN_MS))
     }

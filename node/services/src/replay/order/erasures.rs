@@ -3,7 +3,7 @@
 //!
 //! An order that is removed leaves a small document, which is never changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,10 +13,10 @@ use tallymesh_cluster::meta::documents::{CONFLICT, DocumentChange, REPLAYS};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::tenant::Tenant;
 
-use super::{EventDeletion, ForgottenPerson, Order, PEOPLE_MAX, add_to, all, with_times};
+use super::{EventDeletion, ForgottenPerson, Order, with_times};
 use crate::documents::doubts::{self, Doubts};
 
-const KIND: &str = "forgotten";
+pub(super) const KIND: &str = "forgotten";
 /// Maximum number of kept requests per tenant. It is below the limit of documents, because nodes
 /// may add some at the same time.
 const KEPT_MAX: usize = if cfg!(test) { 3 } else { 950 };
@@ -35,7 +35,7 @@ pub struct Erasure {
     repeats_ms: Option<i64>,
     /// See [`EventDeletion`] for these two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    arrived_by_ms: Option<i64>,
+    pub(super) arrived_by_ms: Option<i64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     each_by_ms: Vec<i64>,
 }
@@ -61,7 +61,7 @@ impl Erasure {
     }
 
     /// The time by which repeats select it.
-    fn counts_at_ms(&self) -> i64 {
+    pub(super) fn counts_at_ms(&self) -> i64 {
         self.repeats_ms.unwrap_or(self.ended_ms)
     }
 }
@@ -99,42 +99,6 @@ impl Erasures {
         let people = BTreeSet::from_iter(later.flat_map(|erasure| erasure.people.iter().copied()));
         people.into_iter().collect()
     }
-}
-
-/// Adds orders to a copy of the metadata for the requests that had not ended before a time, unless
-/// running ones reach as far. Returns the commands that do so.
-pub(super) fn repeat_kept(state: &mut MetaState, since_ms: i64, now_ms: i64) -> Vec<MetaCommand> {
-    let mut commands = Vec::new();
-    for tenant in Vec::from_iter(state.tenants.keys().cloned()) {
-        let kept = state.documents.of(tenant.as_str(), KIND);
-        let kept = kept.filter_map(|(_, of)| of.parsed::<Erasure>());
-        let (mut people, mut counts_at_ms) = (BTreeMap::new(), i64::MIN);
-        for erasure in kept.filter(|erasure| erasure.ended_ms >= since_ms) {
-            let reaches_ms = erasure.arrived_by_ms.unwrap_or(erasure.ended_ms);
-            counts_at_ms = counts_at_ms.max(erasure.counts_at_ms());
-            for (person, until_ms) in erasure.people_until(reaches_ms) {
-                let known_ms = people.entry(person).or_insert(until_ms);
-                *known_ms = until_ms.max(*known_ms);
-            }
-        }
-        for order in all(state, &tenant).iter().filter(|order| order.is_running()) {
-            for (person, until_ms) in order.people_until(order.reaches_ms()) {
-                if people.get(&person) <= Some(&until_ms) {
-                    people.remove(&person);
-                }
-            }
-        }
-        // The queue has no say, since no client can try again. These are bounded as it is.
-        for some in Vec::from_iter(people).chunks(PEOPLE_MAX) {
-            let (some, times): (Vec<_>, _) = some.iter().copied().unzip();
-            let order = Order::forgetting(state, rand::random(), &tenant, &some, now_ms);
-            match add_to(state, &tenant, order.sparing_after(times).repeating(counts_at_ms)) {
-                Ok(command) => commands.push(command),
-                Err(error) => tracing::error!(%tenant, error, "cannot forget people again"),
-            }
-        }
-    }
-    commands
 }
 
 /// Keeps the requests among some orders of `state` that are about to be removed.
@@ -206,7 +170,7 @@ pub(crate) mod tests {
     use rand::rngs::StdRng;
     use tallymesh_cluster::meta::tenants::TenantRecord;
 
-    use super::super::{begin, remove, repeat};
+    use super::super::{all, begin, remove, repeat};
     use super::*;
     use crate::config::Config;
     use crate::node::machine::{Machine, node_options};
@@ -312,7 +276,9 @@ pub(crate) mod tests {
         for change in changes(&state, &of, &ended) {
             state.apply(MetaCommand::Document(change)).unwrap();
         }
-        repeat_kept(&mut state, 0, 1_000);
+        for command in repeat(&state, &[(0, 0)].into(), 1_000).unwrap() {
+            state.apply(command).unwrap();
+        }
         let people = Vec::from_iter(all(&state, &of)[0].people_until(i64::MAX));
         assert_eq!(people, [(1, 10), (2, 20), (3, 600), (4, 600)].map(|(n, ms)| (person(n), ms)));
     }

@@ -1,7 +1,7 @@
 //! Reads and changes the documents that hold orders. Any node may change one, so every change names
 //! the version that it was made from.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use tallymesh_actors::ShardRouter;
@@ -51,7 +51,7 @@ pub(in crate::replay) fn everywhere(state: &MetaState) -> impl Iterator<Item = (
     with_versions(state).map(|(tenant, _, order)| (tenant, order))
 }
 
-fn with_versions(state: &MetaState) -> impl Iterator<Item = (Tenant, u64, Order)> {
+pub(super) fn with_versions(state: &MetaState) -> impl Iterator<Item = (Tenant, u64, Order)> {
     state.documents.everywhere(REPLAYS).filter_map(|(tenant, _, document)| {
         let order = order_in(document)?;
         Some((tenant.clone(), document.newest.version, order))
@@ -131,41 +131,6 @@ pub fn add_to(
     state.apply(command.clone()).map(|()| command)
 }
 
-/// The commands that have shards repeat their part in the orders that they may have forgotten.
-/// That includes requests to forget people whose orders are gone.
-/// `set_back` has the time that each of them goes back to, in UTC milliseconds.
-///
-/// # Errors
-/// An order cannot be encoded.
-pub fn repeat(
-    state: &MetaState,
-    set_back: &BTreeMap<u16, i64>,
-    at_ms: i64,
-) -> Result<Vec<MetaCommand>, String> {
-    let mut commands = Vec::new();
-    for (tenant, version, before) in with_versions(state).filter(|of| of.2.failure.is_none()) {
-        let mut order = before.clone();
-        let ended_ms = before.ended_ms.unwrap_or(i64::MAX);
-        for (shard, _) in set_back.iter().filter(|(_, time_ms)| **time_ms <= ended_ms) {
-            order.shards.entry(*shard).and_modify(|share| share.stage = Stage::Reading);
-            order.reopen();
-        }
-        if order != before {
-            if let Some(deletion) = &mut order.back {
-                deletion.arrived_by_ms = deletion.arrived_by_ms.or(before.ended_ms);
-            }
-            commands.push(command(&tenant, version, &order.definition.name, Some(&order), at_ms)?);
-        }
-    }
-    if let Some(since_ms) = set_back.values().min() {
-        let mut then = state.clone();
-        // One that is refused will be so again when it is proposed.
-        commands.iter().for_each(|command| drop(then.apply(command.clone())));
-        commands.extend(erasures::repeat_kept(&mut then, *since_ms, at_ms));
-    }
-    Ok(commands)
-}
-
 /// Whether a new metric's windows are still incomplete.
 pub fn is_incomplete(state: &MetaState, tenant: &Tenant, metric: &str) -> bool {
     // This runs for every query, so it avoids listing all orders.
@@ -173,7 +138,7 @@ pub fn is_incomplete(state: &MetaState, tenant: &Tenant, metric: &str) -> bool {
         .is_some_and(|(_, order)| order.is_new && order.is_running())
 }
 
-fn command(
+pub(super) fn command(
     tenant: &Tenant,
     from: u64,
     metric: &str,
