@@ -379,7 +379,8 @@ impl Backups {
         };
         // A backup that is damaged, or has another key, must not prevent new ones.
         let Ok(theirs) = vault.decode(&newest, bytes) else { return Ok(None) };
-        if theirs.epoch > Some(self.router.agreed().state().epoch) {
+        let epoch = self.router.agreed().state().epoch;
+        if theirs.epoch > Some(epoch) {
             return Err(format!(
                 "the backup {newest} there is from after a recovery that this node is not part \
                  of: stop whichever nodes were left behind, or write backups to another place"
@@ -387,6 +388,10 @@ impl Backups {
         }
         if self.record().last.is_some_and(|last| last.made_ms >= theirs.made_ms) {
             return Ok(None);
+        }
+        // A recovery has given those events up, and may have left a single copy of the rest.
+        if theirs.predates(epoch) {
+            return Ok(Some(newest));
         }
         let both =
             || theirs.shards.iter().zip(taken).map(|(theirs, ours)| (theirs.events, ours.1.events));
@@ -473,8 +478,9 @@ impl Backups {
             (Some(0), _) => (0, None),
             (_, Some(id)) => {
                 let warning = format!(
-                    "old backups were not deleted, because this cluster does not know of {id}: if \
-                     a clone made it, give that another place"
+                    "old backups were not deleted this time, because this cluster does not know of \
+                     {id}: that is normal after a recovery, but if a clone made it, give that \
+                     another place"
                 );
                 tracing::warn!(
                     warning,

@@ -86,6 +86,11 @@ impl Manifest {
         self.shards.iter().map(|shard| shard.events).sum()
     }
 
+    /// Whether it was made before the recovery that began an epoch.
+    pub fn predates(&self, epoch: u32) -> bool {
+        self.epoch.unwrap_or(0) < epoch
+    }
+
     pub fn pieces(&self) -> impl Iterator<Item = &Piece> {
         let of_shards = self.shards.iter().flat_map(|shard| {
             shard.manifest.iter().chain(shard.files.iter().flat_map(|file| &file.pieces))

@@ -48,11 +48,16 @@ impl Backups {
         let vault = Vault::new(place, self.router.cluster_id()).with_key(seal);
         let all = vault.backups().await?;
         let Some(newest) = all.last().filter(|_| all.len() > keep) else { return Ok(0) };
+        let manifest = vault.read(newest).await?;
+        // A recovery may have lost the record of it.
+        let is_last = match self.record().last {
+            Some(last) if last.id >= *newest => last.id == *newest,
+            _ => manifest.predates(self.router.agreed().state().epoch),
+        };
         // Otherwise a clone may write there, or the listing has gaps.
-        if self.record().last.is_none_or(|last| last.id != *newest) {
+        if !is_last {
             return Err(format!("{newest} is not the last backup that this cluster has made"));
         }
-        let manifest = vault.read(newest).await?;
         let there = vault.pieces().await?;
         if !manifest.pieces().all(|piece| there.contains_key(&piece.0)) {
             return Err(format!("the newest one, {newest}, lacks pieces"));

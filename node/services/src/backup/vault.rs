@@ -314,7 +314,7 @@ impl<'a> Vault<'a> {
         let mut spared = Vec::new();
         for loss in losses {
             for id in all.iter().rev() {
-                if self.read(id).await?.epoch < Some(*loss) {
+                if self.read(id).await?.predates(*loss) {
                     spared.push(id.clone());
                     break;
                 }

@@ -198,8 +198,14 @@ async fn a_request_makes_room_in_a_full_place_if_its_newest_backup_is_whole() {
     assert!(told.ends_with("lacks pieces"), "{told}");
     newest.id = "of-a-clone".to_owned();
     vault.write(&newest).await.expect("writes");
-    let told = backups.make_room(&order(Some(1)), 4_000, full).await;
+    let told = backups.make_room(&order(Some(1)), 4_000, full.clone()).await;
     assert!(told.contains("is not the last backup"), "{told}");
+    let survivor = *router.agreed().state().members.keys().next().expect("a member");
+    let (lost, abandoned, ended_keys) = Default::default();
+    let recover = MetaCommand::Recover { survivor, lost, abandoned, ended_keys };
+    router.decide(recover).await.expect("a new epoch");
+    let told = backups.make_room(&order(Some(1)), 4_000, full).await;
+    assert!(told.ends_with("lacks pieces"), "the lost nodes may have made it: {told}");
     router.shutdown().await;
 }
 

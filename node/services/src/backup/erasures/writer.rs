@@ -47,10 +47,15 @@ impl Backups {
             let times = Vec::from_iter(requests.map(|erasure| erasure.began_ms));
             let ends = keys::ends(&state);
             let has_any = !(times.is_empty() && ends.is_empty());
-            let due = Record::of(&state).last.filter(|_| has_any).zip(Some((times, ends)));
+            let last = Record::of(&state).last;
+            // A recovery may have lost the record of all backups.
+            let is_needed = has_any && (last.is_some() || state.epoch > 0);
+            let due = is_needed.then_some((last, (times, ends)));
             let since = *behind_since.get_or_insert_with(Instant::now);
             let outcome = match &due {
-                Some((last, _)) if due != written => self.catch_up(last, &state, &mut listed).await,
+                Some((last, _)) if due != written => {
+                    self.catch_up(last.as_ref(), &state, &mut listed).await
+                }
                 _ => Ok(true),
             };
             self.note_erasures(outcome.clone().err().filter(|_| since.elapsed() >= TOLD_AFTER));
@@ -74,30 +79,30 @@ impl Backups {
     }
 
     /// Where this node writes requests, if anywhere.
-    fn url_of_erasures(&self, last: &Made) -> Option<String> {
+    fn url_of_erasures(&self, last: Option<&Made>) -> Option<String> {
         if !self.config.url.is_empty() {
             return Some(self.config.url.clone());
         }
+        let last = last.filter(|last| last.node == self.node)?;
         // The record lacks the endpoint of a bucket, so that is only known until a restart.
         let directory = as_path(&last.place).map(|_| last.place.clone());
-        directory.or(self.last_url.lock().clone()).filter(|_| last.node == self.node)
+        directory.or(self.last_url.lock().clone())
     }
 
     /// Writes the requests that the place lacks. Returns `false` if it has no backups, as when its
     /// volume is not mounted, or each node has a directory of that name.
     async fn catch_up(
         &self,
-        last: &Made,
+        last: Option<&Made>,
         state: &MetaState,
         listed: &mut Listed,
     ) -> Result<bool, String> {
         let Some(url) = self.url_of_erasures(last) else { return Ok(true) };
         self.history.check_fence()?;
         let place = self.opener.open_existing(&url).await?;
+        let is_own = last.is_some_and(|last| last.node == self.node && last.place == place.name());
         match self.write_erasures(&place, state, listed).await? {
-            None if last.node == self.node && last.place == place.name() => {
-                Err(format!("the backups in {} are gone", last.place))
-            }
+            None if is_own => Err(format!("the backups in {} are gone", place.name())),
             from_ms => Ok(from_ms.is_some()),
         }
     }
