@@ -27,6 +27,7 @@ use crate::event::person::Actor;
 use crate::hash::{IdentityKeys, ShardId};
 use crate::key::{KeyView, MetricKind, encode_key};
 use crate::limits::SHARDS_MAX;
+use crate::time::HOUR_MS;
 
 const MAGIC: [u8; 4] = *b"TMJM";
 const VERSION: u8 = 1;
@@ -38,8 +39,17 @@ const KEYS_BYTES_MAX: usize = 256 << 10;
 const WIDE: usize = 6;
 /// A row in a parcel: user, visitor, time, and the index of its key (`u16`).
 const ROW_BYTES: usize = 3 * WIDE + 2;
+/// Events that arrive at one moment are assumed to have happened up to this long before or after.
+const ARRIVAL_SPREAD_MS: i64 = HOUR_MS;
 
 const _: () = assert!(SHARDS_MAX <= PARTS);
+
+/// The first and the last event time to expect in the parcels between two ids, UTC milliseconds.
+/// Ids are times of sealing, so this does not cover late events.
+pub fn likely_times(from_id: u64, to_id: u64) -> (i64, i64) {
+    let [from_ms, to_ms] = [from_id, to_id].map(|id| id as i64);
+    (from_ms.saturating_sub(ARRIVAL_SPREAD_MS), to_ms.saturating_add(ARRIVAL_SPREAD_MS))
+}
 
 /// The shard that stores the rows of a part of the people. The first bit of a part is the last bit
 /// of its shard, so a shard has consecutive parts, and could be split in two.

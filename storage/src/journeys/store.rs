@@ -29,7 +29,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::event::batch::ArchivedShardBatch;
 use tallymesh_protocol::limits::SHARDS_MAX;
-use tallymesh_protocol::parcel::{Parcel, Section};
+use tallymesh_protocol::parcel::{Parcel, Section, likely_times};
 use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 
@@ -52,8 +52,6 @@ use save::{SavedKinds, SavedOutbox};
 
 /// Maximum number of ranges of events whose rows are still to be made from raw events.
 const UNFILLED_MAX: usize = 4_096;
-/// Events that arrive at one moment are assumed to have happened up to this long before or after.
-const ARRIVAL_SPREAD_MS: i64 = HOUR_MS;
 
 /// A range of event times, both ends included, UTC milliseconds.
 type Times = (i64, i64);
@@ -368,13 +366,8 @@ impl JourneyStore {
             return Delivery::Refused;
         };
         if previous != cursor {
-            // One of the two shards has lost entries, in a recovery. Ids are times of sealing.
-            let [from_ms, to_ms] = [previous.min(cursor), id].map(|id| id as i64);
-            let (from_ms, to_ms) = (
-                from_ms.saturating_sub(ARRIVAL_SPREAD_MS),
-                to_ms.saturating_add(ARRIVAL_SPREAD_MS),
-            );
-            widen(&mut head.doubtful, (from_ms, to_ms));
+            // One of the two shards has lost entries, in a recovery.
+            widen(&mut head.doubtful, likely_times(previous.min(cursor), id));
         }
         head.cursors.resize(head.cursors.len().max(source + 1), 0);
         head.cursors[source] = id;

@@ -232,15 +232,17 @@ impl Current {
         self.spare_bytes() > 0
     }
 
-    /// Deletes copies that were not used recently, or were made before events were deleted. If the
-    /// disk is nearly full, deletes all that no query is using.
+    /// Deletes copies that were not used recently, or were made before events were deleted or lost.
+    /// If the disk is nearly full, deletes all that no query is using.
     pub fn remove_unused(&self) {
         let kept_time = if self.has_room() { KEPT_TIME } else { Duration::ZERO };
         let agreed = self.router.agreed();
+        // The numbers of lost events are used again, and copies are recognised by those.
+        let lost_ms = agreed.losses().values().map(|loss| loss.at_ms).max();
         let is_needed = |name: &TableName, of: &OfShard| {
-            let deleted_ms = changed_ms(agreed.state(), &name.tenant).unwrap_or(i64::MIN);
+            let deleted_ms = changed_ms(agreed.state(), &name.tenant).max(lost_ms);
             of.try_lock().map_or(true, |copied| {
-                copied.asked.elapsed() < kept_time && copied.asked_ms > deleted_ms
+                copied.asked.elapsed() < kept_time && Some(copied.asked_ms) > deleted_ms
             })
         };
         self.shards.lock().retain(|(name, _), of| is_needed(name, of));

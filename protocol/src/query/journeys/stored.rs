@@ -18,7 +18,7 @@ pub use wire::StoredRuns;
 use super::gather::{FoundRows, ShardRowsQuery};
 use crate::error::Problem;
 use crate::hash::ShardId;
-use crate::parcel::shard_of_part;
+use crate::parcel::{likely_times, shard_of_part};
 use crate::query::GroupKey;
 
 /// What a shard says about its stored rows.
@@ -34,6 +34,9 @@ pub struct RowsState {
     /// Whether rows in the time range may be missing or wrong. If links were asked for, only the
     /// times from which they are wanted count.
     pub is_doubtful: bool,
+    /// The last event time for which that is so, whatever was asked, UTC milliseconds.
+    #[serde(default)]
+    pub doubts_until_ms: Option<i64>,
     /// For each shard, the id of the last parcel that this shard has received from it.
     pub received: Vec<u64>,
     /// The id of this shard's last parcel that all shards have received.
@@ -115,6 +118,22 @@ impl StoredAnswers {
                 first.tables.extend(tables.into_iter().filter(|table| table.parcel.is_none()));
             }
             (_, again) => *answer = again,
+        }
+    }
+
+    /// Works out what lost parcels mean for a query, in a cluster that has had a recovery. Nobody
+    /// knows the dates of their events, which may be those of an import. So a gap concerns all
+    /// times until its end, and no later ones.
+    pub fn allow_for_gaps(&mut self, asked: &ShardRowsQuery) {
+        let sent = Vec::from_iter(self.states().map(|(at, source)| (at, source.delivered)));
+        for StoredRows { state, .. } in self.0.iter_mut().flatten() {
+            let from_ms = asked.from_ms.max(state.gone_ms);
+            state.is_doubtful |= state.doubts_until_ms >= Some(from_ms);
+            // A shard only notices a gap with the next parcel, which a quiet one never sends.
+            for &(source, id) in sent.iter().filter(|(_, id)| likely_times(0, *id).1 < from_ms) {
+                state.received.resize(state.received.len().max(source + 1), 0);
+                state.received[source] = id.max(state.received[source]);
+            }
         }
     }
 

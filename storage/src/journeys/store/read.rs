@@ -154,6 +154,7 @@ impl PinnedJourneys {
             gone_ms: self.head.gone_ms.max(self.table.gone_ms),
             since_ms: self.head.since_ms,
             is_doubtful: false,
+            doubts_until_ms: self.head.doubtful.map(|(_, to_ms)| to_ms),
             received: self.head.cursors.clone(),
             delivered: self.delivered,
         }

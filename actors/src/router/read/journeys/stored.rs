@@ -50,6 +50,9 @@ impl ShardRouter {
         let stale = answers.stale();
         let again = join_all(stale.iter().copied().map(ask)).await;
         stale.into_iter().zip(again).for_each(|(shard, again)| answers.refresh(shard, again));
+        if self.agreed().state().epoch > 0 {
+            answers.allow_for_gaps(asked);
+        }
         answers.are_usable().then_some(answers)
     }
 

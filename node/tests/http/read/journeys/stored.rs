@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_node::backup::record;
 use tallymesh_node::backup::rounds::Rounds;
 use tallymesh_node::boot::Machine;
@@ -443,4 +444,36 @@ async fn rows_expire_in_shards_that_have_no_events() {
     delivered(&node, 30.0).await;
     clock.advance(500 * DAY_MS);
     clock.advance_during(MINUTE_MS, node.until(ROWS, |rows| rows == 0.0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_of_an_import_are_not_trusted_after_a_recovery_has_lost_parcels() {
+    let (node, clock) = on_forward_clock(|_| {}).await;
+    let (router, now_ms) = (&node.node().app().router, clock.wall_ms());
+    visit(&node, "a", now_ms - 5 * DAY_MS).await;
+    delivered(&node, VISIT_EVENTS).await;
+    let survivor = *router.agreed().state().members.keys().next().expect("a member");
+    let (lost, abandoned, ended_keys) = Default::default();
+    let recover = MetaCommand::Recover { survivor, lost, abandoned, ended_keys };
+    router.decide(recover).await.expect("a new epoch");
+    let receipt = async || {
+        let (from_ms, to_ms) = (now_ms - 6 * DAY_MS, now_ms - 4 * DAY_MS);
+        let path = format!("/v1/funnel?steps=view,signup,buy&window=1h&from={from_ms}&to={to_ms}");
+        let answer = node.get(&path).await.body;
+        assert_eq!(people(&answer), VISIT, "{answer}");
+        (answer["receipt"]["sources"].clone(), answer["receipt"]["complete"].clone())
+    };
+    assert_eq!(receipt().await, (json!(["rows"]), json!(true)), "no parcel was lost");
+
+    // A shard that has sent a parcel, so that the gap is a recent one.
+    let mut source = 0;
+    let has_sent = |state: &ShardState| state.counters().events > 0;
+    while router.local().glance(ShardId(source), has_sent) != Some(true) {
+        source += 1;
+    }
+    let id = clock.wall_ms() as u64 + 2;
+    let piece = Message::Piece { source, id, previous: id - 1, is_removal: false };
+    router.tell_about_rows(piece).await.expect("is taken");
+    // Earlier logins may be missing, which raw events of the range cannot make up for.
+    assert_eq!(receipt().await, (json!(["raw"]), json!(false)));
 }

@@ -116,3 +116,25 @@ fn links_are_cut_where_a_shard_lacks_rows_that_have_not_expired() {
     let silent = Problem::new(ErrorCode::ShardUnavailable, "no leader");
     assert!(StoredAnswers(vec![Ok(answer(&[], 0)), Err(silent)]).links(&asked).is_cut);
 }
+
+#[test]
+fn lost_parcels_concern_all_times_until_their_own() {
+    // The shard has the parcels until day 10. Returns the days whose rows are cut.
+    let cut_days = |delivered_day: i64, doubts_until_ms: Option<i64>, gone_ms: i64| {
+        let is_cut = |day: &i64| {
+            let mut rows = answer(&[1], 2);
+            let [received, delivered] = [10, delivered_day].map(|day| (day * DAY_MS) as u64);
+            let received = vec![received];
+            rows.state = RowsState { received, delivered, doubts_until_ms, gone_ms, ..rows.state };
+            let (from_ms, to_ms) = (day * DAY_MS, day * DAY_MS + 1);
+            let mut answers = StoredAnswers(vec![Ok(rows)]);
+            answers.allow_for_gaps(&ShardRowsQuery { from_ms, to_ms, ..Default::default() });
+            answers.combine().answers[0].1.as_ref().expect("it has answered").is_cut
+        };
+        Vec::from_iter((8..15).filter(is_cut))
+    };
+    assert_eq!(cut_days(10, None, 0), [0; 0], "no parcel was lost");
+    assert_eq!(cut_days(10, Some(9 * DAY_MS), 0), [8, 9], "a later parcel has shown a gap");
+    assert_eq!(cut_days(10, Some(9 * DAY_MS), 10 * DAY_MS), [0; 0], "those rows have expired");
+    assert_eq!(cut_days(11, None, 0), [8, 9, 10, 11], "the sender has been quiet since");
+}
