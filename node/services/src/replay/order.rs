@@ -285,6 +285,17 @@ impl Order {
         Self { days, ..Self::deleting(state, number, name, back, now_ms) }
     }
 
+    /// As many orders as it takes to forget these people.
+    pub fn forgetting_all(
+        state: &MetaState,
+        tenant: &Tenant,
+        people: impl IntoIterator<Item = ForgottenPerson>,
+        now_ms: i64,
+    ) -> Vec<Self> {
+        let order = |some: &[_]| Self::forgetting(state, rand::random(), tenant, some, now_ms);
+        Vec::from_iter(people).chunks(PEOPLE_MAX).map(order).collect()
+    }
+
     /// Marks it as a repeat of the requests of some time; see [`Self::repeats_ms`].
     #[must_use]
     pub fn repeating(self, time_ms: i64) -> Self {

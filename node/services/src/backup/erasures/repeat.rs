@@ -8,7 +8,7 @@ use tallymesh_protocol::time::rfc3339;
 
 use super::Later;
 use crate::documents::doubts::Doubts;
-use crate::replay::order::{self, Order, PEOPLE_MAX, SKEW_MS_MAX};
+use crate::replay::order::{self, Order, SKEW_MS_MAX};
 
 /// What becomes of the requests to forget people since a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,22 +92,22 @@ pub(in crate::backup) fn repeat(
     let mut forgotten = Forgotten { last_ms, gap_until_ms, ..Forgotten::default() };
     let (requested_ms, mut commands) = (last_ms.unwrap_or(seen_ms).max(seen_ms), Vec::new());
     for (tenant, people) in people {
-        for some in Vec::from_iter(people).chunks(PEOPLE_MAX) {
-            let (some, times): (Vec<_>, Vec<i64>) = some.iter().copied().unzip();
-            let order = Order::forgetting(state, rand::random(), &tenant, &some, now_ms);
+        for order in Order::forgetting_all(state, &tenant, people.keys().copied(), now_ms) {
             // The clocks of nodes differ, but events after the recovery always stay.
             let until = |at_ms: &i64| now_ms.clamp(*at_ms, at_ms.saturating_add(SKEW_MS_MAX));
+            let times = Vec::from_iter(order.people().iter().map(|person| until(&people[person])));
+            let count = times.len();
             let order = match reach {
-                Reach::UntilRequest => order.sparing_after(times.iter().map(until).collect()),
+                Reach::UntilRequest => order.sparing_after(times),
                 Reach::All => order,
             };
             if order::check_queue(state, &tenant).is_ok()
                 && let Ok(command) = order::add_to(state, &tenant, order.repeating(requested_ms))
             {
                 commands.push(command);
-                forgotten.queued += some.len();
+                forgotten.queued += count;
             } else {
-                forgotten.left += some.len();
+                forgotten.left += count;
                 gaps.insert(tenant.clone(), requested_ms.max(gap_until_ms.unwrap_or(i64::MIN)));
             }
         }

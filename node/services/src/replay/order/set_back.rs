@@ -6,7 +6,7 @@ use tallymesh_cluster::meta::{MetaCommand, MetaState};
 
 use super::erasures::{Erasure, KIND};
 use super::store::{add_to, all, command, with_versions};
-use super::{Order, PEOPLE_MAX, Stage};
+use super::{Order, Stage};
 
 /// The commands that have shards repeat their part in the orders that they may have forgotten.
 /// That includes requests to forget people whose orders are gone.
@@ -67,9 +67,8 @@ fn repeat_kept(state: &mut MetaState, since_ms: i64, now_ms: i64) -> Vec<MetaCom
             }
         }
         // The queue has no say, since no client can try again. These are bounded as it is.
-        for some in Vec::from_iter(people).chunks(PEOPLE_MAX) {
-            let (some, times): (Vec<_>, _) = some.iter().copied().unzip();
-            let order = Order::forgetting(state, rand::random(), &tenant, &some, now_ms);
+        for order in Order::forgetting_all(state, &tenant, people.keys().copied(), now_ms) {
+            let times = order.people().iter().map(|person| people[person]).collect();
             match add_to(state, &tenant, order.sparing_after(times).repeating(counts_at_ms)) {
                 Ok(command) => commands.push(command),
                 Err(error) => tracing::error!(%tenant, error, "cannot forget people again"),
