@@ -198,6 +198,10 @@ pub struct LastLog {
     /// Why the replica has stopped for good. Its log is of no use then, however long it is.
     #[serde(default)]
     pub stopped: Option<String>,
+    /// The newest log format that the node reads, or 0 from older builds. The metadata cannot
+    /// record an upgrade while it has no majority.
+    #[serde(default)]
+    pub reads: u16,
 }
 
 /// What a node regularly tells the others.

@@ -88,5 +88,8 @@ pub const FORMAT_PROGRESS: u16 = 29;
 /// 30: lost files of windows can be replaced by several, and a file beside the shards can be put
 /// back from a backup. Only proposed if all members run a build that supports it.
 pub const FORMAT_STAGED: u16 = 30;
+/// 31: no new entries for shards, but a recovery can end API keys and forget each person up to a
+/// time of their own, and the dates of a loss can be set. Older builds would ignore all of that.
+pub const FORMAT_RECOVERY: u16 = 31;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_STAGED;
+pub const FORMAT: u16 = FORMAT_RECOVERY;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tallymesh_protocol::hash::{ShardId, named_shards};
-use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
+use tallymesh_protocol::log_format::{FORMAT, FORMAT_DOCUMENTS, FORMAT_RECOVERY};
 use tallymesh_storage::shard::ShardState;
 
 use super::{AdminError, Cluster, ClusterShard, PROPOSE_TIMEOUT};
@@ -64,7 +64,8 @@ pub struct ShardLoss {
     /// heard from that leader since it started. Not all of them need be lost: a follower counts an
     /// entry only when it hears that it is committed, but a recovery commits its whole log.
     pub missing: Option<u64>,
-    /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy.
+    /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy, or
+    /// if nothing was ever written to it.
     pub as_of_ms: Option<i64>,
     /// How far back the late events are dated that were arriving then, in UTC milliseconds.
     pub late_from_ms: Option<i64>,
@@ -81,6 +82,8 @@ pub struct Recovery {
     pub metadata: bool,
     /// Shards without a majority; the others need no recovery.
     pub shards: Vec<ShardLoss>,
+    /// Surviving members whose builds would ignore [`MissedChanges`].
+    pub outdated: Vec<u64>,
 }
 
 impl Recovery {
@@ -115,7 +118,8 @@ impl Recovery {
     fn lacking(&self, lateness_ms: u64) -> BTreeMap<u16, Option<i64>> {
         let since = |shard: &ShardLoss| match shard.fate {
             Fate::Here => {
-                Some((shard.shard, Some(shard.as_of_ms?.saturating_sub_unsigned(lateness_ms))))
+                let since_ms = shard.as_of_ms.map(|ms| ms.saturating_sub_unsigned(lateness_ms));
+                Some((shard.shard, since_ms))
             }
             Fate::Lost => Some((shard.shard, None)),
             Fate::There(_) => None,
@@ -156,7 +160,8 @@ impl Cluster {
         };
         let stuck = view.shards.iter().filter(is_stuck);
         let shards = stuck.map(|shard| self.loss_of(ShardId(shard.shard), &survivors)).collect();
-        let recovery = Recovery { lost, metadata, shards };
+        let outdated = survivors.older_than(FORMAT_RECOVERY);
+        let recovery = Recovery { lost, metadata, shards, outdated };
         if !metadata && recovery.shards.is_empty() {
             let why = "there is nothing to recover: every shard has a majority of its copies. \
                        Remove a node that is lost for good with `tallymesh cluster remove NODE`";
@@ -200,7 +205,8 @@ impl Cluster {
             };
             if let Some((term, index)) = last {
                 let (voters, joint) = (members.voters, members.joint);
-                logs.push(LastLog { group: group.0, term, index, voters, joint, stopped });
+                let group = group.0;
+                logs.push(LastLog { group, term, index, voters, joint, stopped, reads: FORMAT });
             }
         }
         Ok(logs)
@@ -235,6 +241,7 @@ impl Cluster {
             .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
         let as_of_ms =
             here.map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
+        let as_of_ms = as_of_ms.filter(|ms| *ms > i64::MIN);
         let late_from_ms = self.local().glance(id, ShardState::late_from_ms).flatten();
         ShardLoss { shard: id.0, fate, events, missing, as_of_ms, late_from_ms, stopped }
     }

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::log_format::{
-    FORMAT_DOCUMENTS, FORMAT_HOT, FORMAT_INTAKE, FORMAT_KEYS, FORMAT_PROFILES,
+    FORMAT_DOCUMENTS, FORMAT_HOT, FORMAT_INTAKE, FORMAT_KEYS, FORMAT_PROFILES, FORMAT_RECOVERY,
 };
 use tallymesh_protocol::time::rfc3339;
 
-use super::documents::DocumentChange;
+use super::documents::{DocumentChange, LOSSES};
 use super::keys::KeyRecord;
 use super::keys::text::{hex, unhex};
 use super::{MemberState, MetaCommand, MetaState};
@@ -173,6 +173,11 @@ pub fn with_audit_entry(
             Some(("sampling", FORMAT_INTAKE))
         }
         MetaCommand::SetSchemas { .. } => Some(("schemas", FORMAT_INTAKE)),
+        MetaCommand::Document(DocumentChange { kind, from: 1.., body: Some(_), .. })
+            if kind == LOSSES =>
+        {
+            Some(("setting the dates of a loss", FORMAT_RECOVERY))
+        }
         MetaCommand::Document(_) => Some(("dashboards and alerts", FORMAT_DOCUMENTS)),
         MetaCommand::Define { definitions, .. } | MetaCommand::DefineFor { definitions, .. }
             if definitions.iter().any(MetricDefinition::uses_profiles) =>

@@ -29,6 +29,8 @@ pub const COLUMNS: &str = "columns";
 /// The document kind for the orders of replays and deletions. Each report of progress makes a new
 /// version, so earlier versions are not kept.
 pub const REPLAYS: &str = "replays";
+/// The kind of the documents that say what recoveries may have lost.
+pub(super) const LOSSES: &str = "losses";
 /// Text included in every error for a change that was based on an outdated version.
 pub const CONFLICT: &str = "was changed meanwhile";
 /// Maximum total size of a cluster's documents in bytes, including earlier versions. Every node has

@@ -16,10 +16,9 @@ use tallymesh_protocol::query::answer::Lost;
 use tallymesh_protocol::tenant::Tenant;
 
 use super::audit::Author;
-use super::documents::DocumentChange;
+use super::documents::{DocumentChange, LOSSES};
 use super::{MetaCommand, MetaState};
 
-const KIND: &str = "losses";
 /// Kind and name of the document with a tenant's [`LostTimes`].
 const WINDOWS: (&str, &str) = ("lost-windows", "times");
 /// Likewise for [`Losses::events_before_ms`], in the default tenant.
@@ -81,14 +80,14 @@ impl Loss {
 }
 
 fn version(state: &MetaState, id: u32) -> u64 {
-    let known = state.documents.get(DEFAULT_TENANT, KIND, &id.to_string());
+    let known = state.documents.get(DEFAULT_TENANT, LOSSES, &id.to_string());
     known.map_or(0, |document| document.newest.version)
 }
 
 fn change(id: u32, by: &Author, at_ms: i64) -> DocumentChange {
     DocumentChange {
         tenant: Tenant::default(),
-        kind: KIND.to_owned(),
+        kind: LOSSES.to_owned(),
         name: id.to_string(),
         from: 0,
         body: None,
@@ -127,7 +126,7 @@ pub struct Losses {
 impl Losses {
     /// Parses the documents. Requests take the result from `Agreed`, which does this once.
     pub fn of(state: &MetaState) -> Self {
-        let losses = state.documents.of(DEFAULT_TENANT, KIND).filter_map(|(id, document)| {
+        let losses = state.documents.of(DEFAULT_TENANT, LOSSES).filter_map(|(id, document)| {
             Some((id.parse().ok()?, serde_json::from_str(&document.newest.body).ok()?))
         });
         let windows = state.documents.everywhere(WINDOWS.0).filter_map(|(tenant, _, document)| {

@@ -306,3 +306,21 @@ fn evicted_data_is_complete_only_from_then_on() {
         "what went does not come back"
     );
 }
+
+#[test]
+fn a_loss_is_only_adjusted_once_all_members_would_keep_its_dates() {
+    use tallymesh_protocol::log_format::FORMAT_RECOVERY;
+
+    let (mut state, by) = (bootstrapped(2, 1, 1), audit::Author::default());
+    let record = TenantRecord::new(&mut StdRng::seed_from_u64(1));
+    state.apply(MetaCommand::AddTenant { tenant: Tenant::default(), record }).expect("added");
+    let loss = losses::Loss::new(5, [(0, Some(1))].into());
+    state.members.values_mut().for_each(|member| member.reads = FORMAT_RECOVERY - 1);
+    let check = |state: &MetaState, command| audit::with_audit_entry(state, command, &by, 0);
+    state.apply(check(&state, loss.record(1, &by)).expect("is allowed")).expect("applies");
+    assert!(check(&state, losses::Loss::dismiss(&state, 1, &by, 0)).is_ok());
+    let refused = check(&state, loss.replace(&state, 1, &by, 0));
+    assert!(refused.is_err_and(|why| why.contains("upgrade it first")));
+    state.members.values_mut().for_each(|member| member.reads = FORMAT_RECOVERY);
+    assert!(check(&state, loss.replace(&state, 1, &by, 0)).is_ok());
+}

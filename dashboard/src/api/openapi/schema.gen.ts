@@ -5636,6 +5636,8 @@ export interface components {
         };
         /** @description What one recovery may have lost. */
         RecordedLoss: {
+            /** @description What can be sent again now, in words. */
+            advice: string;
             /**
              * Format: date-time
              * @description Events that arrived before this time are not lost, so do not send them again. It is later
@@ -5657,6 +5659,12 @@ export interface components {
              * @description Identifies the loss.
              */
             id: number;
+            /**
+             * Format: date-time
+             * @description Until when the ids of all events from `arrived_from` on are known, so that those with an id
+             *     can be sent again. Null if some are older than `dedup.horizon` already.
+             */
+            resend_until: string | null;
             /** @description Shards that may lack events. */
             shards: number[];
             /**
@@ -5686,7 +5694,8 @@ export interface components {
         RecoveredShard: {
             /**
              * Format: date-time
-             * @description Time up to which this node's replica is known to be complete. Null if it has no replica.
+             * @description Time up to which this node's replica is known to be complete. Null if it has no replica,
+             *     or one to which nothing was ever written.
              */
             as_of: string | null;
             /**

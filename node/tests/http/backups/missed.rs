@@ -206,3 +206,31 @@ async fn salvage_repeats_lost_requests_and_spares_what_their_people_have_sent_si
     let profile = ask(&node, Method::GET, "/v1/profiles/ada", Value::Null).await;
     assert!(profile.to_string().contains("back"), "{profile}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_go_on_after_a_recovery_from_a_node_that_knew_of_none() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let url = dir.path().display().to_string();
+    let mut nodes =
+        fleet_with(|_| Machine::this_one(), |_, config| config.backup.url.clone_from(&url)).await;
+    send(&nodes[0], &ALL).await;
+    whole(&nodes).await;
+    nodes[0].stop().await;
+    let missed = json!({"event": "a"});
+    assert!(call(&nodes[1], "", Method::POST, "/v1/events", missed).await.is_ok());
+    in_time("a backup", async {
+        while run_command(&["backup"], &nodes[1].url("")).await.0 != 0 {
+            pause().await;
+        }
+    })
+    .await;
+    let node = leave_only_first(nodes).await;
+    let (code, said) = run_command(&["cluster", "recover", "--yes"], &node.url("")).await;
+    assert!(code == 0 && said.contains("load them again first"), "{said}");
+    assert!(!said.contains(&i64::MIN.to_string()), "some shards have no time yet: {said}");
+
+    forget(&node, "ada").await;
+    until_written(dir.path(), 1).await;
+    let (code, said) = run_command(&["backup"], &node.url("")).await;
+    assert_eq!(code, 0, "{said}");
+}

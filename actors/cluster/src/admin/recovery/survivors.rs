@@ -33,6 +33,12 @@ impl Survivors {
         self.0.keys().copied().filter(|member| !stopped.contains_key(member)).collect()
     }
 
+    /// The members whose builds do not read a log format.
+    pub fn older_than(&self, format: u16) -> Vec<u64> {
+        let older = self.0.iter().filter(|(_, logs)| logs.iter().any(|log| log.reads < format));
+        older.map(|(member, _)| *member).collect()
+    }
+
     /// The members with the longest usable log, unless `me` is one of them.
     pub fn ahead_of(&self, me: u64, group: ShardId) -> Vec<u64> {
         let last = self.usable(group).map(|(_, log)| position(log)).max();
@@ -75,6 +81,13 @@ mod tests {
     /// Members 1, 2 and so on.
     fn survivors<const N: usize>(logs: [Vec<LastLog>; N]) -> Survivors {
         Survivors((1..).zip(logs).collect())
+    }
+
+    #[test]
+    fn a_node_that_does_not_say_what_it_reads_is_older() {
+        let old = serde_json::from_str(r#"[{"group": 0, "term": 1, "index": 2}]"#).expect("reads");
+        let all = survivors([old, vec![LastLog { reads: 31, ..LastLog::default() }]]);
+        assert_eq!(all.older_than(31), [1]);
     }
 
     #[test]

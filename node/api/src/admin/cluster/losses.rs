@@ -10,13 +10,13 @@ use tallymesh_node_services::documents::doubts;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::request::{Zone, moment};
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_protocol::time::{Grain, rfc3339};
+use tallymesh_protocol::time::{Grain, MINUTE_MS, rfc3339};
 use utoipa::ToSchema;
 
 use super::moves::refused;
 use crate::caller::Caller;
 use crate::openapi::{PageProblems, ReplaceProblems};
-use crate::{AppState, HttpProblem, json_body};
+use crate::{App, AppState, HttpProblem, json_body};
 
 /// The losses that nobody has dismissed.
 #[derive(Serialize, ToSchema)]
@@ -65,6 +65,12 @@ pub struct RecordedLoss {
     arrived_to: String,
     /// Shards that may lack events.
     shards: Vec<u16>,
+    /// Until when the ids of all events from `arrived_from` on are known, so that those with an id
+    /// can be sent again. Null if some are older than `dedup.horizon` already.
+    #[schema(required, format = DateTime)]
+    resend_until: Option<String>,
+    /// What can be sent again now, in words.
+    advice: String,
 }
 
 /// The dates of the events that were lost. A date is RFC 3339, milliseconds since 1970, or a day in
@@ -108,7 +114,55 @@ impl LossDates {
     }
 }
 
-fn shown((&id, loss): (&u32, &Loss)) -> RecordedLoss {
+/// What decides which events can be sent again. Times are milliseconds.
+struct Resending {
+    shards: u16,
+    /// The ids of events that have arrived since then are known, UTC.
+    known_ms: i64,
+    horizon_ms: u64,
+    lateness_ms: u64,
+}
+
+impl Resending {
+    /// Returns [`RecordedLoss::resend_until`] and [`RecordedLoss::advice`].
+    fn advise(&self, loss: &Loss) -> (Option<i64>, String) {
+        let (from_ms, known) = (loss.arrivals().start, rfc3339(self.known_ms));
+        if from_ms >= self.known_ms {
+            let until_ms = from_ms.saturating_add_unsigned(self.horizon_ms);
+            let advice = format!(
+                "Send again what arrived from {} on. Events with an `event_id` count once if you \
+                 do so before {}. For more time, raise `dedup.horizon` now.",
+                rfc3339(from_ms),
+                rfc3339(until_ms)
+            );
+            return (Some(until_ms), advice);
+        }
+        let mut advice = format!(
+            "Warning: only the ids of events that arrived from {known} on are still known. If you \
+             send others again, all that were not lost are counted twice."
+        );
+        if loss.shards.len() >= usize::from(self.shards) {
+            // The times of a loss allow for late events, and a replica may have a little more.
+            let kept_ms = |ms: i64| ms.saturating_add_unsigned(self.lateness_ms) + MINUTE_MS;
+            let since = loss.shards.values().flatten().max().map(|ms| rfc3339(kept_ms(*ms)));
+            advice += &format!(
+                " No shard has any that arrived between {} and the recovery.",
+                since.as_deref().unwrap_or("the beginning")
+            );
+        }
+        (None, advice)
+    }
+}
+
+fn shown(app: &App, id: u32, loss: &Loss) -> RecordedLoss {
+    let (agreed, now_ms) = (app.router.agreed(), app.now_ms());
+    let resending = Resending {
+        shards: app.router.shards(),
+        known_ms: now_ms.saturating_sub_unsigned(agreed.dedup_horizon_ms(now_ms)),
+        horizon_ms: agreed.settings().dedup_horizon_ms,
+        lateness_ms: agreed.settings().lateness_ms,
+    };
+    let (until_ms, advice) = resending.advise(loss);
     let from = loss.since_ms().map(rfc3339);
     RecordedLoss {
         id,
@@ -117,6 +171,8 @@ fn shown((&id, loss): (&u32, &Loss)) -> RecordedLoss {
         to: rfc3339(loss.times().end),
         arrived_to: rfc3339(loss.at_ms),
         shards: loss.shards.keys().copied().collect(),
+        resend_until: until_ms.map(rfc3339),
+        advice,
     }
 }
 
@@ -145,7 +201,7 @@ pub async fn list(State(app): State<AppState>) -> Json<Losses> {
         }))
     });
     Json(Losses {
-        data: agreed.losses().iter().map(shown).collect(),
+        data: agreed.losses().iter().map(|(id, loss)| shown(&app, *id, loss)).collect(),
         windows: windows.collect(),
         events_before: agreed.lost_events_before_ms(app.now_ms()).map(rfc3339),
     })
@@ -175,7 +231,7 @@ pub async fn adjust(
     let replaced = router.change(&by, loss.replace(agreed.state(), id, &by, app.now_ms())).await;
     replaced.map_err(|why| refused(&app, AdminError(why)))?;
     router.has_heard(|state| losses::Losses::of(state).get(&id) == Some(&loss)).await;
-    Ok(Json(shown((&id, &loss))))
+    Ok(Json(shown(&app, id, &loss)))
 }
 
 /// Dismiss a loss
@@ -204,5 +260,28 @@ pub async fn dismiss(
     let dismissed = router.change(&by, Loss::dismiss(agreed.state(), id, &by, app.now_ms())).await;
     dismissed.map_err(|why| refused(&app, AdminError(why)))?;
     router.has_heard(|state| !losses::Losses::of(state).contains_key(&id)).await;
-    Ok(Json(shown((&id, loss))))
+    Ok(Json(shown(&app, id, loss)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators_are_told_what_would_be_counted_twice() {
+        let resending =
+            Resending { shards: 2, known_ms: 5_000, horizon_ms: 3_000, lateness_ms: 4_000 };
+        for (lost, until_ms, end) in [
+            (&[Some(5_000)][..], Some(8_000), "raise `dedup.horizon` now."),
+            (&[Some(4_999)], None, "counted twice."),
+            (&[None], None, "counted twice."),
+            (&[Some(1_000), Some(2_000)], None, "1970-01-01T00:01:06Z and the recovery."),
+            (&[None, Some(2_000)], None, "1970-01-01T00:01:06Z and the recovery."),
+            (&[None, None], None, "the beginning and the recovery."),
+        ] {
+            let loss = Loss::new(7_000, (0..).zip(lost.iter().copied()).collect());
+            let (until, advice) = resending.advise(&loss);
+            assert!(until == until_ms && advice.ends_with(end), "{lost:?}: {until:?} {advice}");
+        }
+    }
 }

@@ -110,7 +110,8 @@ struct RecoveredShard {
     /// this node has not heard from that leader since it started. Any in its log are kept.
     #[schema(required)]
     missing: Option<u64>,
-    /// Time up to which this node's replica is known to be complete. Null if it has no replica.
+    /// Time up to which this node's replica is known to be complete. Null if it has no replica,
+    /// or one to which nothing was ever written.
     #[schema(required, format = DateTime)]
     as_of: Option<String>,
     /// How far back the late events are dated that were arriving then. Null if none were.
@@ -161,6 +162,7 @@ fn told(
 async fn find_missed(
     app: &App,
     cluster: &Cluster,
+    plan: &Recovery,
     by: &Author,
     but: Exceptions,
 ) -> (MissedRequests, MissedChanges) {
@@ -184,7 +186,14 @@ async fn find_missed(
              --with-revoked-keys"
         ));
     }
-    let keys = changes.ended_keys.keys().cloned().collect();
+    let keys = Vec::from_iter(changes.ended_keys.keys().cloned());
+    if let Some(older) = plan.outdated.first().filter(|_| people > 0 || !keys.is_empty()) {
+        refusal = Some(format!(
+            "node {} runs a version that cannot repeat these requests: upgrade it first, or pass \
+             --with-forgotten-people and --with-revoked-keys and repeat them yourself",
+            cluster.name_of(*older)
+        ));
+    }
     (MissedRequests { people, keys, notes, refusal }, changes)
 }
 
@@ -219,9 +228,9 @@ pub async fn recover(
     let cluster = cluster_of(&app)?.clone();
     let RecoverRequest { give_up, with_forgotten_people, with_revoked_keys, .. } = request;
     let (plan, by) = (cluster.plan_recovery().await, caller.author());
-    let (missed, changes) = if plan.as_ref().is_ok_and(|plan| plan.metadata) {
+    let (missed, changes) = if let Some(plan) = plan.as_ref().ok().filter(|plan| plan.metadata) {
         let but = Exceptions { with_forgotten_people, with_revoked_keys };
-        Some(find_missed(&app, &cluster, &by, but).await).unzip()
+        Some(find_missed(&app, &cluster, plan, &by, but).await).unzip()
     } else {
         (None, None)
     };

@@ -10,7 +10,8 @@ use crate::output::{Format, OutputArgs, Table, confirm, print_json};
 const EXAMPLES: &str = "\
 `tallymesh cluster recover` may lose acknowledged events. Answers about their time then say that
 they are incomplete, and the history files and the last backup that may hold them are kept.
-Send again only what arrived in that time, whatever its date: older ids are no longer recognised.
+Send again only what arrived in that time, whatever its date, and do so soon: an `event_id` is
+recognised only for `dedup.horizon`. The list says how long that leaves you.
 
 Examples:
   List the losses:
@@ -97,5 +98,11 @@ pub async fn run(args: LossesArgs) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    table.print(args.output.format)
+    table.print(args.output.format)?;
+    for loss in all["data"].as_array().into_iter().flatten() {
+        if let Some(advice) = loss["advice"].as_str() {
+            eprintln!("\nLoss {}: {advice}", loss["id"]);
+        }
+    }
+    Ok(())
 }

@@ -45,8 +45,8 @@ Use this as a last resort when a majority of replicas is permanently lost, for e
   2. Make sure that the lost nodes cannot come back with their old data: shut them down or wipe \
                        their data directories.
   3. tallymesh cluster recover
-     The node continues with its own replicas and accepts writes again. Clients can resend any \
-                       events they still have; events with ids are not counted twice.
+     The node continues with its own replicas and accepts writes again. The command says which \
+                       events clients should send again, and by when.
   4. If the command reports that other nodes hold the last replica of some shards, repeat these \
                        steps on those nodes.
   5. Start new nodes with empty directories and --join. With three nodes, each shard has three \
@@ -119,6 +119,9 @@ impl ExceptionArgs {
         body
     }
 }
+
+const BEFORE_RESENDING: &str = "If you use profiles, load them again first. `tallymesh consume` \
+                                resends nothing until you set its group's offsets back.";
 
 /// Recovered shards elect a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(30);
@@ -221,7 +224,7 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         let why = "more would be given up than was shown, so nothing was changed: run this again";
         return Err(CliError::Failed(why.to_owned()));
     }
-    let loss_before = latest_loss(&client).await;
+    let loss_before = latest_loss(&client).await["id"].as_u64();
     let answer = ask(
         &client,
         "/v1/cluster/recover",
@@ -262,7 +265,11 @@ pub async fn recover(args: RecoverArgs) -> Result<(), CliError> {
         ),
     }
     if !awaited.is_empty() {
-        let advice = if latest_loss(&client).await > loss_before {
+        let loss = latest_loss(&client).await;
+        let advice = if loss["id"].as_u64() > loss_before {
+            if let Some(advice) = loss["advice"].as_str() {
+                eprintln!("{advice}\n{BEFORE_RESENDING}");
+            }
             "Answers that may lack events say so until you dismiss the loss"
         } else {
             "No record of the loss was found. Without one, answers do not mention it, and unused \
@@ -281,10 +288,10 @@ async fn ask_plan(client: &Client, but: ExceptionArgs) -> Result<(Value, Recover
     Ok((plan, recovered))
 }
 
-/// The id of the latest loss that is on record. Old nodes record none.
-async fn latest_loss(client: &Client) -> Option<u64> {
-    let losses: Value = client.get_json("/v1/cluster/losses", &[]).await.ok()?;
-    losses["data"].as_array()?.iter().filter_map(|loss| loss["id"].as_u64()).max()
+/// The latest loss that is on record, or null. Old nodes record none.
+async fn latest_loss(client: &Client) -> Value {
+    let losses: Value = client.get_json("/v1/cluster/losses", &[]).await.unwrap_or_default();
+    losses["data"].as_array().and_then(|all| all.last()).cloned().unwrap_or_default()
 }
 
 fn print(text: &str) -> Result<(), CliError> {
@@ -349,6 +356,14 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
                 "Events that the lost nodes acknowledged after {as_of} may be missing, too.\n"
             ));
         }
+        let unused = Vec::from_iter(here.iter().copied().filter(|shard| shard.as_of.is_none()));
+        if !unused.is_empty() {
+            text.push_str(&format!(
+                "{} never been written to here ({}), so the loss has no beginning.\n",
+                count(&unused, "has", "have"),
+                numbers(&unused)
+            ));
+        }
         if let Some(from) = here.iter().filter_map(|shard| shard.late_from.as_deref()).min() {
             text.push_str(&format!(
                 "Late events were arriving then, so answers back to {from} will be incomplete. \
@@ -390,7 +405,8 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
     text.push_str("\nIf this node was down or cut off, the changes that it missed are undone:\n");
     text.push_str(match (&recovered.missed, recovered.metadata) {
         (Some(_), _) => {
-            "- deleted events and removed dashboards return, and newer keys do not work;\n"
+            "- deleted events and removed dashboards return, and newer keys do not work;\n\
+             - alerts that began meanwhile are never resolved at their receivers;\n"
         }
         (None, false) => "- deleted events and forgotten people return;\n",
         // An older node looks nothing up.

@@ -115,7 +115,8 @@ async fn an_operator_widens_and_narrows_a_loss_but_not_beyond_its_arrivals() {
         let (code, said) = adjust(id, flag, ms).await;
         assert!(code != 0 && said.contains(why), "{said}");
     }
-    assert_eq!(adjust("7", "--from", since_ms).await.0, 0);
+    let (code, said) = adjust("7", "--from", since_ms).await;
+    assert!(code == 0 && said.contains("Loss 7: Warning: only the ids of events"), "{said}");
     check_day(&node, before_ms, &Value::Null).await;
     assert_eq!(run(&["--dismiss", "7", "--yes"]).await.0, 0);
     check_day(&node, after_ms, &Value::Null).await;
