@@ -126,6 +126,7 @@ chaos: build ## A fleet under faults for minutes, then the machine's own faults 
 	$(CARGO_TARGET_DIR)/release/tallymesh chaos --minutes $(MINUTES) --nodes $(or $(NODES),3) $(if $(SEED),--seed $(SEED)) --store
 	python3 -B chaos-tests/model.py $(CARGO_TARGET_DIR)/release/tallymesh --steps 200 $(if $(SEED),--seed $(SEED))
 	python3 -B chaos-tests/model.py $(CARGO_TARGET_DIR)/release/tallymesh --steps 100 $(if $(SEED),--seed $(SEED)) --nodes 3
+	python3 -B chaos-tests/model.py $(CARGO_TARGET_DIR)/release/tallymesh --steps 30 $(if $(SEED),--seed $(SEED)) --nodes 5 --often recover_from_behind
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh \
 		cargo test --locked --package tallymesh-chaos-tests --test fleet -- machine:: --ignored --nocapture --test-threads=1
 	TALLYMESH_BIN=$(CARGO_TARGET_DIR)/release/tallymesh TALLYMESH_DUCKDB=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tallymesh-duckdb/bin/python \

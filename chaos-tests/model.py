@@ -64,7 +64,15 @@ STEPS = {
     "forget_and_restore": 1,
     "crowd": 2,
 }
-FLEET_STEPS = {"move": 3, "lose": 2, "replace": 1, "freeze": 2, "blackout": 1, "interrupt": 3}
+FLEET_STEPS = {
+    "move": 3,
+    "lose": 2,
+    "replace": 1,
+    "freeze": 2,
+    "blackout": 1,
+    "interrupt": 3,
+    "recover": 2,
+}
 
 
 def same(what, got, want):
@@ -185,7 +193,7 @@ class Model:
         }
         return self.sent[ms]
 
-    def post(self, events, label=None, avoid=lambda event: False):
+    def post(self, events, label=None, avoid=lambda event: False, may_be_known=False):
         def labelled(event):
             return (
                 {**event, "properties": {**event["properties"], "import_label": label}}
@@ -202,7 +210,7 @@ class Model:
             "events", events, headers={"Import-Label": label} if label else {}
         )
         # An attempt that failed may have stored some.
-        least = 0 if self.cluster.has_retried else len(new)
+        least = 0 if may_be_known or self.cluster.has_retried else len(new)
         assert least <= answer["count"] <= len(new), f"{len(new)} events are new: {answer}"
         self.stored |= new
         for metric in self.metrics:
@@ -251,7 +259,7 @@ class Model:
                 return [job for job in jobs if job["began"] == plan["began"]]
 
         steps = ["send", "send", "send", "kill", "kill", "restart", "backup", "restore"]
-        for step in self.some(steps + list(self.fleet_steps), 3):
+        for step in self.some(steps + list(self.fleet_steps), 0 if self.cluster.away else 3):
             time.sleep(self.rng.random() * 0.4)
             self.seen["disturbed"] += not ended()
             print("   meanwhile", step)
@@ -311,8 +319,9 @@ class Model:
 
     def forget(self):
         user = self.rng.choice(USERS)
-        if self.job("events/forget", {"users": [user]}, "events/deletions", partial(is_of, user)):
-            self.drop_events_of(user)
+        self.job("events/forget", {"users": [user]}, "events/deletions", partial(is_of, user))
+        self.drop_events_of(user)
+        return user
 
     def drop_events_of(self, user):
         self.forgotten |= {key for key, e in self.stored.items() if is_of(user, e)}
@@ -365,6 +374,62 @@ class Model:
         self.cluster.stop()
         self.cluster.start()
 
+    def recover(self):
+        """Two nodes are lost for good, with nothing that the others lack."""
+        self.cluster.heal()
+        self.cluster.recover(self.rng.sample(self.cluster.nodes, 2))
+        self.dismiss_losses()
+
+    def recover_from_behind(self):
+        """Like `recover`, but a survivor has missed some steps. Its lost events are sent again."""
+        self.cluster.heal()
+        self.backup()  # without one, no requests are on record
+        behind, *lost = self.rng.sample(self.cluster.nodes, 3)
+        print("  ", behind.name)
+        behind.stop()
+        self.cluster.away, before, users = [behind], self.contents(), []
+        for step in self.some(["forget", "forget", "delete", "replay"], 3):
+            print("   meanwhile", step)
+            recorded = self.recorded_requests()
+            if (user := getattr(self, step)()) and step == "forget":
+                wait_for("its record", lambda: self.recorded_requests() - recorded)
+                users.append(user)
+        after = self.contents()
+        for step in ["send", *self.some(["send", "crowd"], 2)]:
+            print("   meanwhile", step)
+            getattr(self, step)()
+        time.sleep(self.rng.choice([0, 3]))  # journey rows move to other shards after a while
+        missed = [e for key, e in self.stored.items() if key not in after[0]]
+        self.cluster.recover(lost)
+        # With other survivors, the metadata says what the shards have to repeat.
+        kept = before if len(self.cluster.nodes) == 3 else after
+        self.stored, self.forgotten, self.counted = kept
+        for user in users:
+            self.drop_events_of(user)
+        self.wait_for_jobs()
+        self.post(missed, may_be_known=True)
+        self.dismiss_losses()
+        # Sending events again does not bring back their journey rows.
+        for day in {e["timestamp"] // DAY for e in missed}:
+            self.check_funnel({"from": str(day * DAY), "to": str((day + 1) * DAY)})
+
+    def contents(self):
+        counted = defaultdict(dict, {name: dict(of) for name, of in self.counted.items()})
+        return dict(self.stored), set(self.forgotten), counted
+
+    def dismiss_losses(self):
+        for loss in self.cluster.call("cluster/losses")["data"]:
+            self.cluster.call(f"cluster/losses/{loss['id']}", method="DELETE")
+            self.seen["losses"] += 1
+
+    def wait_for_jobs(self):
+        def jobs():
+            lists = map(self.cluster.call, ["events/deletions", "replays"])
+            return [job for listed in lists for job in listed["data"]]
+
+        wait_for("the repeats", lambda: all(job["ended"] for job in jobs()))
+        assert not (failed := [job for job in jobs() if job["state"] != "done"]), failed
+
     def move(self):
         to, shard = self.victim().name, str(self.rng.randrange(self.cluster.shards))
         self.cluster.command(
@@ -383,7 +448,7 @@ class Model:
         )
         self.backup()  # writes snapshots, without which no raw event moves
         time.sleep(self.rng.uniform(0, 1.5))  # history moves to files once a second
-        for step in self.some(["kill", *self.fleet_steps], 1):
+        for step in self.some(["kill", *self.fleet_steps], 0 if self.cluster.away else 1):
             print("   meanwhile", step)
             getattr(self, step)()
         time.sleep(1)
@@ -401,19 +466,18 @@ class Model:
         """Restores a backup from before a request to forget somebody, which must change nothing."""
         self.cluster.heal()
         self.backup()
-        user, log = self.rng.choice(USERS), self.cluster.home / "backup" / "erasures"
-
-        def written():
-            # A file has `#` in its name until it is complete.
-            return {path for path in log.glob("*/*") if "#" not in path.name}
-
-        before = written()
+        user, before = self.rng.choice(USERS), self.recorded_requests()
         self.cluster.call("events/forget", {"users": [user]})
-        wait_for("the request beside the backup", lambda: written() - before)
+        wait_for("the request beside the backup", lambda: self.recorded_requests() - before)
         self.start_from_backup()
-        jobs = partial(self.cluster.call, "events/deletions")
-        wait_for("its repeat", lambda: all(job["ended"] for job in jobs()["data"]))
+        self.wait_for_jobs()
         self.drop_events_of(user)
+
+    def recorded_requests(self):
+        # A file has `#` in its name until it is complete.
+        return {
+            path for path in self.cluster.home.glob("backup/erasures/*/*") if "#" not in path.name
+        }
 
     def start_from_backup(self):
         self.cluster.stop()
@@ -524,9 +588,9 @@ class Model:
         ]
         same(f"events {query}", dict(enumerate(got)), dict(enumerate(want)))
 
-    def check_funnel(self):
+    def check_funnel(self, period=None):
         """Journey rows travel between shards. Each event of a person must have exactly one."""
-        by, query = self.rng.choice(["event", "plan"]), self.period(40 * DAY)
+        by, query = self.rng.choice(["event", "plan"]), period or self.period(40 * DAY)
         query |= {"steps": "|".join(NAMES) + ",buy", "count": "entries", "group_by": by}
         if answer := self.cluster.call(f"funnel?{urllib.parse.urlencode(query)}"):
             got = Counter({row["group"][by]: row["steps"][0]["people"] for row in answer["data"]})
@@ -583,6 +647,9 @@ def main():
     parser.add_argument("binary", type=Path)
     for option, default in {"--seed": 1, "--steps": 50, "--nodes": 1}.items():
         parser.add_argument(option, type=int, default=default)
+    parser.add_argument(
+        "--often", nargs="+", default=[], metavar="STEP", help="ten times as likely"
+    )
     args = parser.parse_args()
     rng, home = (
         random.Random(args.seed),
@@ -596,6 +663,7 @@ def main():
             "cluster.shards": rng.choice([1, 2, 4]),
             "windows.lateness": rng.choice(["100ms", "100ms", "2s", "2m"]),
             "windows.tick": "200ms",
+            **({"backup.url": home / "backup"} if args.nodes > 1 else {}),
             "lake.hot": "1MiB",
             "lake.raw": "1MiB",
             "cardinality.metrics": "{ballast=100}",
@@ -603,7 +671,8 @@ def main():
         },
     )
     model = Model(cluster, rng)
-    steps = STEPS | model.fleet_steps
+    steps = STEPS | model.fleet_steps | ({"recover_from_behind": 2} if cluster.is_fleet else {})
+    steps |= {step: 10 * steps[step] for step in args.often}
     checks = [model.check_query] * 8 + [model.check_events, model.check_funnel]
     checks += [model.check_sql] * args.binary.with_name("tallymesh-sql").exists()
     try:

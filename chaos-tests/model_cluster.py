@@ -3,6 +3,7 @@
 import http.client
 import json
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -60,6 +61,27 @@ class Node:
         except OSError:
             return False
 
+    def ask(self, path, body=None):
+        """The answer, or else the error as text."""
+        request = urllib.request.Request(
+            f"{self.url}/v1/{path}",
+            body and json.dumps(body).encode(),
+            {"content-type": "application/json"},
+        )
+        try:
+            return json.load(urllib.request.urlopen(request, timeout=90))
+        except urllib.error.HTTPError as error:
+            return error.read().decode()
+        except OSError as error:
+            return repr(error)
+
+    def has_lost(self, nodes):
+        """Whether it can reach all members but these."""
+        view = self.ask("cluster")
+        return isinstance(view, dict) and {node.name for node in nodes} == {
+            of["name"] for of in view["nodes"] if not of["alive"]
+        }
+
     def stop(self, how=signal.SIGKILL):
         if process := self.process:
             process.send_signal(how)
@@ -76,6 +98,7 @@ class Cluster:
         self.shards = settings["cluster.shards"]
         self.nodes = [Node(binary, home, f"n{n + 1}", settings) for n in range(size)]
         self.is_fleet, self.frozen = size > 1, None
+        self.away = []  # nodes that are not started
         peers = [f"127.0.0.1:{free_port()}" for _ in self.nodes if self.is_fleet]
         for node, peer in zip(self.nodes, peers):
             node.settings |= {
@@ -91,13 +114,14 @@ class Cluster:
 
     def start(self):
         """Starts or wakes the nodes that do not run."""
-        for node in self.nodes:
+        nodes = [node for node in self.nodes if node not in self.away]
+        for node in nodes:
             if not node.process:
                 node.start()
             elif node == self.frozen:
                 node.process.send_signal(signal.SIGCONT)
         self.frozen = None
-        wait_for("the nodes to start", lambda: all(node.is_ready() for node in self.nodes))
+        wait_for("the nodes to start", lambda: all(node.is_ready() for node in nodes))
 
     def heal(self):
         self.start()
@@ -110,6 +134,33 @@ class Cluster:
     def stop(self):
         for node in self.nodes:
             node.stop()
+
+    def recover(self, lost):
+        """Replaces these nodes as the runbook says."""
+        for node in lost:
+            node.stop()
+        survivors = [node for node in self.nodes if node not in lost]
+        for node in survivors:
+            if not node.process:
+                node.start()
+        self.away = []
+
+        def step():
+            plans = [(node, node.ask("cluster/recover", {"dry_run": True})) for node in survivors]
+            for node, plan in plans:
+                if isinstance(plan, dict) and set(plan["lost"]) <= {of.name for of in lost}:
+                    if plan["metadata"] or any(of["fate"] == "here" for of in plan["shards"]):
+                        print("   recover on", node.name, [of["shard"] for of in plan["shards"]])
+                        self.command("cluster", "recover", "--yes", "--url", node.url)
+                        return False
+            return all("nothing to recover" in plan for _, plan in plans)
+
+        for node in survivors:
+            wait_for("the loss to be noticed", lambda: node.has_lost(lost))
+        wait_for("the recovery", step)
+        for node in lost:
+            shutil.rmtree(node.data)
+        self.heal()
 
     def command(self, *words):
         done = subprocess.run([self.binary, *words], capture_output=True, text=True, timeout=120)
