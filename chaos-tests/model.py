@@ -689,7 +689,7 @@ def main():
             for check in checks:
                 check()
         cluster.heal()
-        cluster.command("audit", "--url", cluster.any().url)
+        wait_for("a complete audit", cluster.audit)
     except AssertionError as fault:
         asked = cluster.asked and cluster.asked.name
         sys.exit(f"FAULT seed {args.seed}, see {home}, last asked {asked}: {fault}")

@@ -162,6 +162,16 @@ class Cluster:
             shutil.rmtree(node.data)
         self.heal()
 
+    def audit(self):
+        """Returns False if it could not compare everything, as while leaders change."""
+        try:
+            self.command("audit", "--url", self.any().url)
+        except AssertionError as fault:
+            assert "nothing that was compared differs" in str(fault), fault
+            print(fault)
+            return False
+        return True
+
     def command(self, *words):
         done = subprocess.run([self.binary, *words], capture_output=True, text=True, timeout=120)
         assert done.returncode == 0, f"{words[0]} failed: {done.stdout}{done.stderr}"
