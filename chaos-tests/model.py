@@ -6,7 +6,6 @@ keeps the nodes' directory. SQL is checked if `tallymesh-sql` lies beside the bi
 """
 
 import argparse
-import json
 import random
 import shutil
 import signal
@@ -14,41 +13,29 @@ import sys
 import tempfile
 import threading
 import time
-import urllib.parse
 from collections import Counter, defaultdict
-from datetime import datetime, timedelta, timezone
 from functools import partial
 from pathlib import Path
-from zoneinfo import ZoneInfo
 
+from model_checks import Checks
 from model_cluster import Cluster, wait_for
+from model_events import (
+    DAY,
+    DIMENSIONS,
+    FIELDS,
+    FILTERS,
+    HOUR,
+    LABELS,
+    MINUTE,
+    NAMES,
+    PROPERTIES,
+    USERS,
+    is_of,
+    matches,
+    millis,
+    same,
+)
 
-MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
-NAMES, LABELS, USERS = ["view", "buy", "quit"], ["i0", "i1", "i2"], [f"u{n}" for n in range(14)]
-ZONES = ["UTC", "UTC", "Europe/Berlin", "America/Santiago", "Asia/Kathmandu", "Australia/Lord_Howe"]
-FIELDS = {
-    "source": ["web", "app", ""],
-    "country_code": ["DE", "US"],
-    "user_id": USERS[:10],
-    "anonymous_id": USERS[10:],
-    "value": [0, 1, -3, 2.5, 7, 1e9, 0.125],
-    "weight": [1, 1, 1, 0.5, 1.5, 10],
-}
-PROPERTIES = {
-    "plan": ["free", "pro", 'é"x'],
-    "amount": [1, 20, -0.5, 4.0, "8", "n/a"],
-    "odd": [1, 1.0, "1", True, "true", "", None, [1], {"a": 1}, 2**53 + 1, "null"],
-}
-DIMENSIONS = ["source", "country_code", "plan", "odd", "import_label"]
-FILTERS = [
-    "plan:pro",
-    "!plan:free",
-    "plan:",
-    "source:web",
-    "!country_code:DE",
-    "odd:1|true",
-    "odd:",
-]
 STEPS = {
     "send": 8,
     "resend": 3,
@@ -75,70 +62,7 @@ FLEET_STEPS = {
 }
 
 
-def same(what, got, want):
-    wrong = [
-        (key, got.get(key), want.get(key))
-        for key in {**got, **want}
-        if got.get(key) != want.get(key)
-    ]
-    assert not wrong, f"{what}: {len(wrong)} of {len(want)} differ; (key, got, want): {wrong[:4]}"
-
-
-def millis(date):
-    return round(datetime.fromisoformat(date).replace(tzinfo=timezone.utc).timestamp() * 1000)
-
-
-def text(event, field):
-    """A field or property as filters and groups see it."""
-    value = event.get(field, event["properties"].get(field.removeprefix("properties.")))
-    if value is None or isinstance(value, (list, dict)):
-        return None
-    return value if isinstance(value, str) else json.dumps(value)
-
-
-def matches(event, names, filters):
-    def holds(condition):
-        field, values = condition.lstrip("!").split(":")
-        return (
-            text(event, field) in [v or None for v in values.split("|")]
-        ) != condition.startswith("!")
-
-    return event["event"] in names and all(map(holds, filters))
-
-
-def is_of(user, event):
-    return user in (event.get("user_id"), event.get("anonymous_id"))
-
-
-def bucket(ms, step, zone):
-    if step == "none":
-        return None
-    local = datetime.fromtimestamp(ms // MINUTE * 60, ZoneInfo(zone))
-    if step in ("1m", "15m", "1h"):
-        return (ms // MINUTE - local.minute % {"1m": 1, "15m": 15, "1h": 60}[step]) * MINUTE
-    local -= timedelta(days={"1d": 0, "1w": local.weekday(), "1mo": local.day - 1}[step])
-    return round(local.replace(hour=0, minute=0, fold=0).timestamp() * 1000)
-
-
-def aggregate(events, key, aggs, field, weight=lambda event: event.get("weight", 1)):
-    groups, rows = defaultdict(list), {}
-    for event in sorted(events, key=lambda e: e["timestamp"]):
-        groups[key(event)].append(event)
-    for group, members in groups.items():
-        valued = [e for e in members if text(e, field) not in (None, "n/a")]
-        values = [float(text(e, field)) for e in valued]
-        row = {
-            "count": sum(map(weight, members)),
-            "users": len({e.get("user_id", e.get("anonymous_id")) for e in members} - {None}),
-        }
-        if values:
-            total = sum(value * weight(e) for value, e in zip(values, valued))
-            row.update(sum=total, min=min(values), max=max(values), last=values[-1])
-        rows[group] = [row.get(agg) for agg in aggs]
-    return rows
-
-
-class Model:
+class Model(Checks):
     """What the cluster should have. Each step is a method that changes both."""
 
     def __init__(self, cluster, rng):
@@ -487,159 +411,6 @@ class Model:
         self.cluster.command("restore", home / "backup", *nodes[0].options())
         shutil.rmtree(home / "backup")
         self.cluster.heal()
-
-    def check_query(self):
-        metric, step = (
-            self.rng.choice(list(self.metrics)),
-            self.rng.choice("none 1m 15m 1h 1d 1w 1mo".split()),
-        )
-        of, zone = self.metrics[metric], self.rng.choice(ZONES[:-1] if step == "1h" else ZONES)
-        by = self.some(self.rng.choice([of.get("dimensions", DIMENSIONS[:2]), DIMENSIONS]), 2)
-        aggs = self.rng.choice(
-            [["count", "users"], ["count", "users", "sum", "min", "max", "last"]]
-        )
-        query = {
-            "metric": metric,
-            "agg": ",".join(aggs),
-            "step": step,
-            "tz": zone,
-            "fill": "none",
-            "limit": 10000,
-            "group_by": ",".join(by) or [],
-            "filter": self.some(FILTERS, self.rng.randrange(2)),
-            **self.period({"1m": DAY, "15m": 3 * DAY, "1h": 30 * DAY}.get(step)),
-            **self.rng.choice([{}, {}, {"limit": 25}, {"exact": int(len(aggs) == 2)}]),
-        }
-        rows, receipt = self.cluster.pages("query", query)
-        if not receipt:  # no event of that time has the property
-            return
-        self.seen.update(receipt["sources"] + ["complete" if receipt["complete"] else "incomplete"])
-        times = range(
-            *(
-                millis(receipt[end]) if receipt.get("rounded") else int(query[end])
-                for end in ("from", "to")
-            )
-        )
-
-        def answer(events):
-            events = [
-                e
-                for e in events.values()
-                if e["timestamp"] in times and matches(e, of["event"], query["filter"])
-            ]
-            return aggregate(
-                events,
-                lambda e: (bucket(e["timestamp"], step, zone), *(text(e, d) for d in by)),
-                aggs,
-                of["value"],
-            )
-
-        got = {
-            (
-                None if step == "none" else bucket(millis(row["time"]), step, zone),
-                *(row["group"][d] for d in by),
-            ): [row["values"][agg] for agg in aggs]
-            for row in rows
-            if row["values"]["count"]
-        }
-        stored = self.matching(metric, self.stored)
-        want = (
-            stored
-            if "raw" in receipt["sources"]
-            else self.counted[metric] | (stored if receipt["complete"] else {})
-        )
-        # A defined metric may answer in place of raw events, and still has the forgotten ones.
-        stand_ins = [
-            stored
-            | {
-                key: e
-                for key, e in self.matching(metric, self.counted[name]).items()
-                if key in self.forgotten
-            }
-            for name in self.defined()
-            if set(self.metrics[name]["event"]) == set(of["event"])
-            and "raw" not in receipt["sources"]
-        ]
-        if got != answer(want) and got not in map(answer, stand_ins):
-            same(f"{query} {receipt}", got, answer(want))
-
-    def check_events(self):
-        query = {
-            "metric": "*",
-            "filter": ["!event:ballast", *self.some(FILTERS, 1)],
-            **self.period(),
-        }
-        rows, _ = self.cluster.pages("events", {**query, "limit": self.rng.choice([37, 500])})
-        got = [
-            {
-                "properties": {},
-                "weight": 1,
-                **row,
-                "timestamp": millis(row["timestamp"]),
-                "received": None,
-            }
-            for row in rows
-        ]
-        want = [
-            {"weight": 1, **e, "received": None}
-            for e in sorted(self.stored.values(), key=lambda e: -e["timestamp"])
-            if int(query["from"]) <= e["timestamp"] < int(query["to"])
-            and matches(e, NAMES, query["filter"])
-        ]
-        same(f"events {query}", dict(enumerate(got)), dict(enumerate(want)))
-
-    def check_funnel(self, period=None):
-        """Journey rows travel between shards. Each event of a person must have exactly one."""
-        by, query = self.rng.choice(["event", "plan"]), period or self.period(40 * DAY)
-        query |= {"steps": "|".join(NAMES) + ",buy", "count": "entries", "group_by": by}
-        if answer := self.cluster.call(f"funnel?{urllib.parse.urlencode(query)}"):
-            got = Counter({row["group"][by]: row["steps"][0]["people"] for row in answer["data"]})
-            want = Counter(
-                text(e, by)
-                for e in self.stored.values()
-                if int(query["from"]) <= e["timestamp"] < int(query["to"])
-                and e.keys() & {"user_id", "anonymous_id"}
-            )
-            same(f"funnel {query} {answer['receipt']}", +got, want)
-            self.seen["funnel"] += 1
-
-    def check_sql(self):
-        def check(statement, events, field, **options):
-            body = {
-                "query": statement + " group by 1",
-                "settings": {"metric_engine": self.rng.random() < 0.5},
-            }
-            rows = self.cluster.call("sql", body)["rows"]
-            want = aggregate(events.values(), lambda e: text(e, by), aggs, field, **options)
-            same(body, {row[0]: row[1:] for row in rows}, want)
-            self.seen["sql"] += 1
-
-        by, aggs = (
-            self.rng.choice(["event", "source", "plan", "import_label"]),
-            ["count", "users", "sum", "min", "max"],
-        )
-        columns = ["count(*)", 'count(distinct "user")', "sum(value)", "min(value)", "max(value)"]
-        aggs, group = (
-            aggs[: self.rng.choice([1, 5])],
-            by if by in ("event", "source") else f"properties['{by}']",
-        )
-        check(
-            f"select {group}, {', '.join(columns[: len(aggs)])} from events where event <> 'ballast'",
-            self.stored,
-            "value",
-            weight=lambda event: 1,
-        )
-        metric, table = (
-            self.rng.choice(list(self.metrics)),
-            self.rng.choice(["rollups_1m", "rollups_1h", "rollups_1d"]),
-        )
-        columns = ["sum(count)", "users(users)", "sum(sum)", "min(min)", "max(max)"]
-        for by in self.metrics[metric].get("dimensions", DIMENSIONS)[:1]:
-            check(
-                f"select {by}, {', '.join(columns[: len(aggs)])} from {table} where metric = '{metric}'",
-                self.counted[metric],
-                self.metrics[metric]["value"],
-            )
 
 
 def main():
