@@ -69,6 +69,7 @@ mod http {
         mod ingest;
         mod kafka;
         mod odd;
+        mod outages;
         mod profiles;
         mod sampling;
         mod schemas;

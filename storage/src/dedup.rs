@@ -1,16 +1,18 @@
 //! Deduplication: remembers which events were already counted, by their 128-bit hash, exactly and
 //! for a fixed time (the horizon).
 //!
-//! An event is a duplicate if the same hash arrived less than the horizon before. Times are kept in
-//! seconds and rounded so that a hash is remembered for at least the horizon and at most a second
-//! longer. A duplicate does not extend that time. The answers depend only on the order of inserts
-//! and their log times, never on what happens to be in memory, so all replicas agree.
+//! An event is a duplicate if the same hash arrived less than the horizon before, not counting
+//! outages ([`DedupClock`]). Times are kept in seconds and rounded so that a hash is remembered for
+//! at least the horizon. A duplicate does not extend that time. The answers depend only on the
+//! order of inserts and their log times, never on what happens to be in memory, so all replicas
+//! agree.
 //!
 //! Recent hashes are in one in-memory table with a memory budget. A snapshot writes the new ones to
 //! disk as a "run", which is an immutable, sorted file. When the budget is nearly used up, the
 //! oldest saved hashes gradually leave memory. From then on their runs are searched on disk, and a
 //! filter in memory avoids most of these reads.
 
+mod clock;
 mod forgotten;
 mod recent;
 mod run;
@@ -19,6 +21,7 @@ mod save;
 mod tests;
 mod unsaved;
 
+pub use clock::{DedupClock, Horizon, IdExpiry, OUTAGE_SECONDS_MIN};
 use forgotten::{FORGOTTEN_MAX, Forgotten};
 use recent::{Entry, Place, Recent};
 use run::{ColdRun, Run};
@@ -42,8 +45,7 @@ pub struct Dedup {
     /// memory.
     runs: Vec<KnownRun>,
     forgotten: Forgotten,
-    now_second: u32,
-    floor_second: u32,
+    clock: DedupClock,
     memory_bytes_max: usize,
 }
 
@@ -89,20 +91,19 @@ impl Dedup {
             unsaved: Unsaved::default(),
             runs: Vec::new(),
             forgotten: Forgotten::default(),
-            now_second: 1,
-            floor_second: 0,
+            clock: DedupClock::new(),
             memory_bytes_max,
         }
     }
 
-    /// Sets the arrival time of the following inserts. Time never goes back, and a longer horizon
-    /// does not bring back what was already forgotten.
-    pub fn advance(&mut self, log_time_ms: i64, horizon_ms: u64) {
-        let second = u32::try_from((log_time_ms.max(0) as u64) / 1_000).unwrap_or(u32::MAX).max(1);
-        self.now_second = self.now_second.max(second);
-        let horizon = u32::try_from(horizon_ms.div_ceil(1_000)).unwrap_or(u32::MAX);
-        self.floor_second = self.floor_second.max(self.now_second.saturating_sub(horizon));
-        self.forgotten.advance(self.floor_second);
+    /// Sets the arrival time of the following inserts, and forgets what has expired by then.
+    pub fn advance(&mut self, log_time_ms: i64, horizon: Horizon) {
+        self.clock.advance(log_time_ms, horizon);
+        self.forgotten.advance(self.clock.floor_second);
+    }
+
+    pub fn clock(&self) -> &DedupClock {
+        &self.clock
     }
 
     /// Looks the hashes up in the cold runs on disk. This happens before an entry of the log
@@ -114,7 +115,7 @@ impl Dedup {
         &self,
         hashes: impl ExactSizeIterator<Item = u128>,
     ) -> Result<SeenCold, StorageError> {
-        let is_live = |run: &&KnownRun| run.stored.newest_second >= self.floor_second;
+        let is_live = |run: &&KnownRun| run.stored.newest_second >= self.clock.floor_second;
         // Cold runs come first in `runs`.
         let cold: Vec<&ColdRun> = self
             .runs
@@ -129,7 +130,7 @@ impl Dedup {
         let mut seen = SeenCold { chunks: vec![0; hashes.len().div_ceil(INSERT_CHUNK)] };
         for (i, hash) in hashes.enumerate() {
             for run in &cold {
-                if run.find(hash)?.is_some_and(|second| second >= self.floor_second) {
+                if run.find(hash)?.is_some_and(|second| second >= self.clock.floor_second) {
                     seen.chunks[i / INSERT_CHUNK] |= 1 << (i % INSERT_CHUNK);
                     break;
                 }
@@ -152,15 +153,19 @@ impl Dedup {
         for (i, &hash) in hashes.iter().enumerate() {
             let place = self.recent.find(hash);
             let seen = match place {
-                Place::Found { second, .. } => second >= self.floor_second,
+                Place::Found { second, .. } => second >= self.clock.floor_second,
                 Place::Vacant { .. } => false,
             };
             let is_forgotten = !self.forgotten.is_empty() && self.forgotten.take(hash);
             if (seen || cold & (1 << i) != 0) && !is_forgotten {
                 continue;
             }
-            self.recent.put(place, Entry { hash, second: self.now_second }, self.floor_second);
-            self.unsaved.push(hash, self.now_second);
+            self.recent.put(
+                place,
+                Entry { hash, second: self.clock.now_second },
+                self.clock.floor_second,
+            );
+            self.unsaved.push(hash, self.clock.now_second);
             new |= 1 << i;
         }
         new
@@ -175,7 +180,7 @@ impl Dedup {
         let is_known = |at: usize| {
             let is_recent = matches!(
                 self.recent.find(hashes[at]),
-                Place::Found { second, .. } if second >= self.floor_second
+                Place::Found { second, .. } if second >= self.clock.floor_second
             );
             is_recent || cold.chunk(at / INSERT_CHUNK) & (1 << (at % INSERT_CHUNK)) != 0
         };
@@ -184,7 +189,7 @@ impl Dedup {
 
     /// Forgets these ids, so that the next event with one of them is counted again.
     pub fn forget(&mut self, ids: &[u64]) {
-        self.forgotten.add(ids, self.now_second);
+        self.forgotten.add(ids, self.clock.now_second);
     }
 
     /// Returns how many more ids can be forgotten before the limit is reached.
@@ -198,8 +203,7 @@ impl Dedup {
             unsaved: self.unsaved.view(),
             runs: self.runs.clone(),
             forgotten: self.forgotten.clone(),
-            now_second: self.now_second,
-            floor_second: self.floor_second,
+            clock: self.clock.clone(),
             entries_in_memory: self.recent.len(),
             memory_bytes_max: self.memory_bytes_max,
         }
@@ -214,7 +218,7 @@ impl Dedup {
             .set_slots_max(table_slots(self.memory_bytes_max, cold_memory_bytes(&self.runs)));
         if let Some(before) = saved.evict_before {
             let before = self.unsaved.oldest_second().map_or(before, |s| s.min(before));
-            self.recent.evict(before.max(self.floor_second));
+            self.recent.evict(before.max(self.clock.floor_second));
         }
     }
 
@@ -243,7 +247,7 @@ impl Dedup {
         let mut recent = Recent::with_capacity(hot.iter().map(|r| r.entries as usize).sum(), slots);
         for stored in hot {
             let run = Run::open(&stored.file, files.read(&stored.file)?)?;
-            for entry in run.iter().filter(|e| e.second >= manifest.floor_second.max(1)) {
+            for entry in run.iter().filter(|e| e.second >= manifest.clock.floor_second.max(1)) {
                 recent.put(recent.find(entry.hash), entry, 0);
             }
             runs.push(KnownRun { stored: RunRef { filter: None, ..stored.clone() }, cold: None });
@@ -253,8 +257,7 @@ impl Dedup {
             unsaved: Unsaved::default(),
             runs,
             forgotten: Forgotten::load(manifest.forgotten.as_ref(), files)?,
-            now_second: manifest.now_second,
-            floor_second: manifest.floor_second,
+            clock: manifest.clock.clone(),
             memory_bytes_max,
         })
     }

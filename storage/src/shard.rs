@@ -43,7 +43,7 @@ pub use query::{Openers, PinnedQuery, QueryFailed};
 pub use snapshot::backup;
 pub use snapshot::{SavedShard, ShardSave};
 
-use crate::dedup::{Dedup, DedupStats};
+use crate::dedup::{Dedup, DedupStats, IdExpiry};
 use crate::journeys::{JourneyStats, JourneyStore};
 use crate::profiles::{ProfileStats, ProfileStore};
 use crate::raw::{RawStats, RawStore};
@@ -125,7 +125,7 @@ pub struct MetricInfo {
 }
 
 /// Gauges of a shard.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ShardStats {
     pub applied_index: u64,
     pub log_time_ms: i64,
@@ -136,6 +136,7 @@ pub struct ShardStats {
     /// Rows counted under `__other__` keys because of the cardinality budget.
     pub other_rows: u64,
     pub dedup: DedupStats,
+    pub id_expiry: IdExpiry,
     pub windows: WindowStats,
     pub raw: RawStats,
     /// History files of raw events: those on this machine, and those in the object store.
@@ -158,6 +159,7 @@ pub fn initial_settings() -> ShardSettings {
         definitions: Vec::new(),
         cardinality: None,
         last_by_value: false,
+        id_aging: Default::default(),
     }
 }
 
@@ -325,12 +327,14 @@ impl ShardState {
         self.profiles.has_unsaved_removals()
     }
 
-    /// Whether anything here may expire. Journey rows and profiles are placed by person, so a shard
-    /// can have them without any event.
-    pub fn has_data(&self) -> bool {
-        self.counters.events > 0
-            || self.profiles.stats().bytes > 0
-            || self.journeys.as_ref().is_some_and(|journeys| journeys.stats().rows > 0)
+    /// Whether the shard has received settings.
+    pub fn is_configured(&self) -> bool {
+        self.settings.definitions_version > 0
+    }
+
+    /// Which event ids the shard knows, and for how long.
+    pub fn id_expiry(&self) -> IdExpiry {
+        IdExpiry { clock: self.dedup.clock().clone(), horizon: (&self.settings).into() }
     }
 
     pub fn stats(&self) -> ShardStats {
@@ -343,6 +347,7 @@ impl ShardState {
             keys_memory_bytes: self.keys.memory_bytes() as u64,
             other_rows: self.other_rows.values().sum(),
             dedup: self.dedup.stats(),
+            id_expiry: self.id_expiry(),
             windows: self.windows.stats(),
             raw: self.raw.stats(),
             raw_files: self.windows.raw_file_stats(),

@@ -27,10 +27,10 @@ use tallymesh_peer::names::NodeName;
 use tallymesh_protocol::completeness::WholeSince;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::hot::HotEvents;
-use tallymesh_protocol::log_format::FORMAT_LAST_BY_VALUE;
+use tallymesh_protocol::log_format::{FORMAT_LAST_BY_VALUE, FORMAT_OUTAGES};
 use tallymesh_protocol::retention::OwnWhole;
 use tallymesh_protocol::schema::{Schema, Version};
-use tallymesh_protocol::shard_settings::ShardSettings;
+use tallymesh_protocol::shard_settings::{IdAging, ShardSettings};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::Grain;
 
@@ -390,7 +390,9 @@ impl MetaState {
     /// The settings to propose to shards: the agreed ones, and what all members support by now.
     pub fn settings_for_shards(&self) -> Option<ShardSettings> {
         let last_by_value = self.all_read(FORMAT_LAST_BY_VALUE);
-        Some(ShardSettings { last_by_value, ..self.settings.clone()? })
+        let id_aging =
+            if self.all_read(FORMAT_OUTAGES) { IdAging::WhileRunning } else { IdAging::Always };
+        Some(ShardSettings { last_by_value, id_aging, ..self.settings.clone()? })
     }
 
     /// Shards with a replica placed on this member.

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tallymesh_protocol::command::encode_configure;
+use tallymesh_protocol::command::{encode_configure, encode_tick};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_storage::clock::Clock;
@@ -81,11 +81,24 @@ impl ShardParts {
     /// See [`Self::propose`].
     pub async fn apply_settings(&self, wanted: &ShardSettings) -> Result<(), String> {
         let differs = self.state.read().state.settings().would_change(wanted);
-        if differs {
-            self.propose(|time_ms| encode_configure(time_ms, wanted)).await.map(drop)
-        } else {
-            Ok(())
+        if differs { self.configure(wanted).await } else { Ok(()) }
+    }
+
+    /// Proposes settings, whether or not they differ.
+    ///
+    /// # Errors
+    /// See [`Self::propose`].
+    pub(crate) async fn configure(&self, wanted: &ShardSettings) -> Result<(), String> {
+        let waits_longer = |state: &ShardState| {
+            state.is_configured() && state.settings().lateness_ms < wanted.lateness_ms
+        };
+        // More lateness holds the watermark where the entry before has left it. On an idle shard,
+        // that is earlier than receipts have said.
+        let needs_tick = waits_longer(&self.state.read().state);
+        if needs_tick {
+            self.propose(encode_tick).await?;
         }
+        self.propose(|time_ms| encode_configure(time_ms, wanted)).await.map(drop)
     }
 }
 

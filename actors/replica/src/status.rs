@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::query::answer::PartialAnswer;
+use tallymesh_storage::dedup::IdExpiry;
 use tallymesh_storage::raw::RawStats;
 use tallymesh_storage::shard::ShardStats;
 use tallymesh_storage::windows::{HistoryStats, WindowStats};
@@ -54,6 +55,9 @@ pub struct ShardStatus {
     #[serde(skip)]
     pub dedup_filter_bytes: u64,
     pub dedup_disk_bytes: u64,
+    /// `None` from older builds.
+    #[serde(default)]
+    pub id_expiry: Option<IdExpiry>,
     pub snapshot_bytes: u64,
     /// Wall time of the last snapshot, UTC milliseconds.
     pub last_snapshot_ms: Option<i64>,
@@ -213,6 +217,7 @@ impl From<&Shard> for ShardStatus {
             dedup_memory_bytes: state.dedup.memory_bytes,
             dedup_filter_bytes: state.dedup.filter_bytes,
             dedup_disk_bytes: state.dedup.disk_bytes,
+            id_expiry: Some(state.id_expiry.clone()),
             snapshot_bytes: snapshot.written_bytes,
             last_snapshot_ms: snapshot.finished_wall_ms,
             unsaved_events: state.counters.events.saturating_sub(snapshot.events),

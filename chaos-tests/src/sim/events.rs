@@ -14,7 +14,7 @@ use tallymesh_protocol::hash::{
 };
 use tallymesh_protocol::key::{MetricKind, encode_key};
 use tallymesh_protocol::query::request::{MetricSelector, ScanPlan, ShardQuery, Slice};
-use tallymesh_protocol::shard_settings::ShardSettings;
+use tallymesh_protocol::shard_settings::{IdAging, ShardSettings};
 use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
@@ -165,6 +165,7 @@ pub fn settings(plan: &Plan) -> ShardSettings {
         definitions: Vec::new(),
         cardinality: plan.keys_max.map(budget),
         last_by_value: true,
+        id_aging: IdAging::WhileRunning,
     }
 }
 

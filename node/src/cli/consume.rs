@@ -287,6 +287,12 @@ fn report(totals: &Totals, skipped: u64, took: Duration) -> Result<(), CliError>
     if skipped > 0 {
         text.push_str(&format!(", {} records without a value", number(skipped)));
     }
+    if totals.beyond_horizon > 0 {
+        text.push_str(&format!(
+            "\n  {} are older than `dedup.horizon`: any that were read before may count twice",
+            number(totals.beyond_horizon)
+        ));
+    }
     for reason in &totals.reasons {
         text.push_str(&format!("\n  {reason}"));
     }

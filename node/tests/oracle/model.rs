@@ -265,6 +265,9 @@ pub struct Model {
     pub horizon: i64,
     pub metrics: Vec<Metric>,
     pub facts: Vec<Fact>,
+    /// All time in which the shards had no entries for long. Ids do not age in it.
+    pub outages: i64,
+    /// When each event arrived, less the outages before.
     seen: HashMap<Identity, i64>,
 }
 
@@ -276,7 +279,7 @@ pub struct Counted<'m> {
 
 impl Model {
     pub fn new(kept: Kept, horizon: i64, metrics: Vec<Metric>) -> Self {
-        Self { kept, horizon, metrics, facts: Vec::new(), seen: HashMap::new() }
+        Self { kept, horizon, metrics, facts: Vec::new(), outages: 0, seen: HashMap::new() }
     }
 
     fn identity(fact: &Fact) -> Option<Identity> {
@@ -293,7 +296,7 @@ impl Model {
     /// Whether duplicate detection for this event depends on timing, so that nothing is guaranteed.
     pub fn is_undecided(&self, sent: &Sent, now: i64) -> bool {
         let first = Self::identity(&sent.fact).and_then(|i| self.seen.get(&i));
-        first.is_some_and(|first| (now - first - self.horizon).abs() <= 2_000)
+        first.is_some_and(|first| (now - self.outages - first - self.horizon).abs() <= 30_000)
     }
 
     pub fn offer(&mut self, sent: &Sent, now: i64) -> Outcome {
@@ -311,6 +314,7 @@ impl Model {
             return Outcome::Refused("expired");
         }
         if let Some(identity) = Self::identity(&fact) {
+            let now = now - self.outages;
             match self.seen.get(&identity) {
                 Some(first) if now - first <= self.horizon => return Outcome::Duplicate,
                 _ => self.seen.insert(identity, now),

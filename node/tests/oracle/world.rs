@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period};
+use tallymesh_protocol::command::encode_tick;
 use tallymesh_storage::disk::RealDisk;
 
 use super::ask::Ask;
@@ -98,7 +99,7 @@ impl World {
             1 => Kept { minute: Some(6 * HOUR), hour: Some(40 * DAY), day: None },
             _ => Kept::default(),
         };
-        let horizon = *random.pick(&[24 * HOUR, HOUR]);
+        let horizon = *random.pick(&[24 * HOUR, 2 * MINUTE]);
         let metrics: Vec<Metric> =
             (0..random.below(9)).map(|i| Metric::random(&mut random, i)).collect();
         let keep =
@@ -150,10 +151,14 @@ impl World {
                 6 | 7 => {
                     let ms = *self.random.pick(&[1_000, 3 * MINUTE, HOUR, 7 * HOUR, DAY, 3 * DAY]);
                     let ms = ms + self.random.between(0, 5_000);
-                    if self.random.one_in(2) {
-                        settle(&self.node, &self.clock, ms.max(3 * HOUR)).await
-                    } else {
-                        self.clock.advance(ms)
+                    let settles = self.random.one_in(2);
+                    let ms = if settles { ms.max(3 * HOUR) } else { ms };
+                    self.tick().await;
+                    self.clock.advance(ms);
+                    self.model.outages += if ms >= HOUR { ms } else { 0 };
+                    if settles {
+                        self.tick().await;
+                        settle(&self.node, &self.clock, 0).await;
                     }
                 }
                 8 => {
@@ -177,6 +182,13 @@ impl World {
         }
         self.node.stop().await;
         Ok(())
+    }
+
+    /// Gives every shard an entry, so that it is certain which time is part of an outage.
+    async fn tick(&self) {
+        for shard in self.node.node().app().router.local().running() {
+            shard.parts.propose(encode_tick).await.expect("a tick");
+        }
     }
 
     async fn send(&mut self) -> Result<(), String> {

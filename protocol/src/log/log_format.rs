@@ -91,5 +91,8 @@ pub const FORMAT_STAGED: u16 = 30;
 /// 31: no new entries for shards, but a recovery can end API keys and forget each person up to a
 /// time of their own, and the dates of a loss can be set. Older builds would ignore all of that.
 pub const FORMAT_RECOVERY: u16 = 31;
+/// 32: event ids do not age during outages. Only switched on if all members run a build that
+/// supports it.
+pub const FORMAT_OUTAGES: u16 = 32;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_RECOVERY;
+pub const FORMAT: u16 = FORMAT_OUTAGES;

@@ -101,6 +101,7 @@ mod tests {
             definitions: Vec::new(),
             cardinality: None,
             last_by_value: false,
+            id_aging: Default::default(),
         }
     }
 

@@ -340,6 +340,7 @@ mod tests {
             definitions: Vec::new(),
             cardinality: None,
             last_by_value: false,
+            id_aging: Default::default(),
         };
         let (none, short) = (
             OwnRetention { others: times(90, 700, 2_000), ..OwnRetention::default() },

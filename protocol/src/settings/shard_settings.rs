@@ -36,6 +36,29 @@ pub struct ShardSettings {
     /// once all members support it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub last_by_value: bool,
+    /// No operator sets this either.
+    #[serde(default, skip_serializing_if = "IdAging::is_always")]
+    pub id_aging: IdAging,
+}
+
+/// Which time counts towards [`ShardSettings::dedup_horizon_ms`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IdAging {
+    /// All time, as in builds that predate this setting. A shard never returns to it.
+    #[default]
+    Always,
+    /// All time except the outages of the shard.
+    WhileRunning,
+    /// None, because another shard is down. Clients then resend whole batches, of which this shard
+    /// may have counted its part.
+    Paused,
+}
+
+impl IdAging {
+    pub fn is_always(&self) -> bool {
+        *self == Self::Always
+    }
 }
 
 /// How journey rows are stored.
@@ -64,8 +87,18 @@ impl ShardSettings {
 
     /// Whether proposing `wanted` would change a shard that has these settings.
     pub fn would_change(&self, wanted: &Self) -> bool {
-        let last_by_value = self.last_by_value || wanted.last_by_value;
-        self != wanted && *self != Self { last_by_value, ..wanted.clone() }
+        self != wanted && *self != self.followed_by(wanted.clone())
+    }
+
+    /// The settings of a shard that had these and got `wanted`. What older builds do not support
+    /// stays switched on, so that they go on refusing its snapshots.
+    #[must_use]
+    pub fn followed_by(&self, mut wanted: Self) -> Self {
+        wanted.last_by_value |= self.last_by_value;
+        if wanted.id_aging.is_always() && !self.id_aging.is_always() {
+            wanted.id_aging = IdAging::WhileRunning;
+        }
+        wanted
     }
 
     /// The [`Last::id`] of a value whose event has this id.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::clock::DedupClock;
 use super::forgotten::{Forgotten, ForgottenRef};
 use super::recent::Entry;
 use super::run::{ColdRun, Run, build_filter, encode_filter, encode_run, filter_keys, seconds_of};
@@ -44,9 +45,8 @@ pub struct RunRef {
 /// What a snapshot records about the deduplication state of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupManifest {
-    pub now_second: u32,
-    /// Hashes that arrived before this second are forgotten.
-    pub floor_second: u32,
+    #[serde(flatten)]
+    pub clock: DedupClock,
     /// Oldest first.
     pub runs: Vec<RunRef>,
     /// Ids whose events will be counted again the next time they arrive.
@@ -75,17 +75,14 @@ pub struct DedupSave {
     pub(super) unsaved: UnsavedView,
     pub(super) runs: Vec<KnownRun>,
     pub(super) forgotten: Forgotten,
-    pub(super) now_second: u32,
-    pub(super) floor_second: u32,
+    pub(super) clock: DedupClock,
     pub(super) entries_in_memory: usize,
     pub(super) memory_bytes_max: usize,
 }
 
 impl DedupSave {
-    /// Returns the current time and the second before which hashes are forgotten. Like the entries
-    /// themselves, they affect later results.
-    pub fn clock(&self) -> (u32, u32) {
-        (self.now_second, self.floor_second)
+    pub fn clock(&self) -> &DedupClock {
+        &self.clock
     }
 }
 
@@ -142,7 +139,7 @@ impl DedupSave {
     /// # Errors
     /// I/O errors, or damage in a run that is merged.
     pub fn write(self, files: &mut dyn ImmutableFiles) -> Result<SavedDedup, StorageError> {
-        let floor = self.floor_second;
+        let floor = self.clock.floor_second;
         let slots = table_slots(self.memory_bytes_max, cold_memory_bytes(&self.runs));
         let mut fresh = sort_uniform(self.unsaved.entries_since(floor));
         keep_newest(&mut fresh);
@@ -171,11 +168,10 @@ impl DedupSave {
             runs.iter().filter(|r| r.cold.is_none()).map(|r| r.stored.oldest_second).min();
         let evict_before = match leaving {
             0 => some_expired.then_some(floor),
-            _ => Some(first_hot.unwrap_or(self.now_second).min(self.now_second)),
+            _ => Some(first_hot.unwrap_or(self.clock.now_second).min(self.clock.now_second)),
         };
         let manifest = DedupManifest {
-            now_second: self.now_second,
-            floor_second: floor,
+            clock: self.clock.clone(),
             runs: runs.iter().map(|r| r.stored.clone()).collect(),
             forgotten: self.forgotten.write(files)?,
         };

@@ -47,6 +47,10 @@ fn hash(n: u64) -> u128 {
 
 const HORIZON_MS: u64 = 100_000;
 
+fn horizon(ms: u64) -> Horizon {
+    Horizon { ms, ..Horizon::default() }
+}
+
 fn save(dedup: &mut Dedup, files: &mut MemoryFiles) -> DedupManifest {
     let saved = dedup.save_plan().write(files).expect("saves");
     dedup.mark_saved(&saved);
@@ -84,7 +88,7 @@ proptest! {
         let mut files = MemoryFiles::default();
         let mut oracle: HashMap<u64, i64> = HashMap::new();
         let mut now_ms = 1_700_000_000_000i64;
-        dedup.advance(now_ms, HORIZON_MS);
+        dedup.advance(now_ms, horizon(HORIZON_MS));
         for step in steps {
             match step {
                 Step::Insert(numbers) => {
@@ -105,7 +109,7 @@ proptest! {
                 }
                 Step::Advance(ms) => {
                     now_ms += ms;
-                    dedup.advance(now_ms, HORIZON_MS);
+                    dedup.advance(now_ms, horizon(HORIZON_MS));
                 }
                 Step::Save => {
                     save(&mut dedup, &mut files);
@@ -165,10 +169,10 @@ fn memory_stays_within_its_budget_and_nothing_is_forgotten() {
     let budget = 1 << 20;
     let mut dedup = Dedup::new(budget);
     let mut files = MemoryFiles::default();
-    dedup.advance(1_000_000, 86_400_000);
+    dedup.advance(1_000_000, horizon(86_400_000));
     let mut since_full = Vec::new();
     for round in 0..40u64 {
-        dedup.advance(1_000_000 + round as i64 * 1_000, 86_400_000);
+        dedup.advance(1_000_000 + round as i64 * 1_000, horizon(86_400_000));
         assert_eq!(insert_range(&mut dedup, round * 5_000..(round + 1) * 5_000), 5_000);
         save(&mut dedup, &mut files);
         let stats = dedup.stats();
@@ -226,7 +230,7 @@ fn a_save_writes_only_new_entries_and_merges_little() {
     let mut files = MemoryFiles::default();
     let mut total = 0;
     for round in 0..100u64 {
-        dedup.advance(1_000_000 + round as i64 * 1_000, 86_400_000);
+        dedup.advance(1_000_000 + round as i64 * 1_000, horizon(86_400_000));
         insert_range(&mut dedup, round * 2_000..(round + 1) * 2_000);
         let before = files.written_bytes;
         save(&mut dedup, &mut files);
@@ -246,13 +250,13 @@ fn a_save_writes_only_new_entries_and_merges_little() {
 fn runs_past_the_horizon_are_dropped() {
     let mut dedup = Dedup::new(0);
     let mut files = MemoryFiles::default();
-    dedup.advance(1_000_000, HORIZON_MS);
+    dedup.advance(1_000_000, horizon(HORIZON_MS));
     insert_range(&mut dedup, 0..1_000);
     save(&mut dedup, &mut files);
     assert!(dedup.stats().disk_bytes > 0);
-    dedup.advance(1_000_000 + HORIZON_MS as i64, HORIZON_MS);
+    dedup.advance(1_000_000 + HORIZON_MS as i64, horizon(HORIZON_MS));
     assert_eq!(insert_range(&mut dedup, 0..10), 0, "at the horizon they are still known");
-    dedup.advance(1_001_000 + HORIZON_MS as i64, HORIZON_MS);
+    dedup.advance(1_001_000 + HORIZON_MS as i64, horizon(HORIZON_MS));
     save(&mut dedup, &mut files);
     assert_eq!((dedup.stats().disk_bytes, dedup.stats().entries, files.files.len()), (0, 0, 0));
     assert_eq!(insert_range(&mut dedup, 0..10), 10, "beyond it they count again");
@@ -261,10 +265,10 @@ fn runs_past_the_horizon_are_dropped() {
 #[test]
 fn a_longer_horizon_does_not_restore_forgotten_ids() {
     let mut dedup = Dedup::new(1 << 20);
-    dedup.advance(1_000_000, HORIZON_MS);
+    dedup.advance(1_000_000, horizon(HORIZON_MS));
     insert_range(&mut dedup, 0..10);
-    dedup.advance(1_200_000, HORIZON_MS);
-    dedup.advance(1_200_000, 10 * HORIZON_MS);
+    dedup.advance(1_200_000, horizon(HORIZON_MS));
+    dedup.advance(1_200_000, horizon(10 * HORIZON_MS));
     assert_eq!(
         insert_range(&mut dedup, 0..10),
         10,
@@ -275,11 +279,11 @@ fn a_longer_horizon_does_not_restore_forgotten_ids() {
 #[test]
 fn a_clock_that_goes_back_changes_nothing() {
     let mut dedup = Dedup::new(1 << 20);
-    dedup.advance(1_000_000, HORIZON_MS);
-    let clock = dedup.save_plan().clock();
-    dedup.advance(0, HORIZON_MS);
-    dedup.advance(i64::MIN, HORIZON_MS);
-    assert_eq!(dedup.save_plan().clock(), clock);
+    dedup.advance(1_000_000, horizon(HORIZON_MS));
+    let clock = dedup.clock().clone();
+    dedup.advance(0, horizon(HORIZON_MS));
+    dedup.advance(i64::MIN, horizon(HORIZON_MS));
+    assert_eq!(*dedup.clock(), clock);
 }
 
 #[test]

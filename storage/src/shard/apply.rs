@@ -124,7 +124,7 @@ impl ShardState {
         let view =
             CommandView::parse(command).map_err(|source| ApplyError::Command { index, source })?;
         self.log_time_ms = self.log_time_ms.max(view.log_time_ms);
-        self.dedup.advance(self.log_time_ms, self.settings.dedup_horizon_ms);
+        self.dedup.advance(self.log_time_ms, (&self.settings).into());
         self.requests.advance(self.log_time_ms);
         self.profiles.advance(self.log_time_ms);
         self.expire_raw(false);
@@ -184,13 +184,17 @@ impl ShardState {
         }
     }
 
-    fn configure(&mut self, mut settings: ShardSettings) {
-        // Older builds must go on refusing the snapshots.
-        settings.last_by_value |= self.settings.last_by_value;
+    fn configure(&mut self, settings: ShardSettings) {
+        let settings = self.settings.followed_by(settings);
+        // Ids are paused during every outage, which must not cost the caches of raw events.
+        let before = std::mem::replace(&mut self.settings.id_aging, settings.id_aging);
+        if before != settings.id_aging && settings == self.settings {
+            return;
+        }
         self.windows.set_settings(window_settings(&settings));
         self.replays.set_settings(window_settings(&settings));
         // The first settings cannot leave gaps, because no earlier retention has deleted windows.
-        if self.settings.definitions_version > 0 {
+        if self.is_configured() {
             self.whole_since =
                 self.whole_since.changed(&self.settings, &settings, self.log_time_ms);
         }

@@ -110,7 +110,6 @@ impl ShardSave {
     /// entries, whatever snapshots they wrote or loaded. It covers every bit of the windows, but
     /// only the number of keys and the sum of the counted ids.
     pub fn checksum(&self) -> u64 {
-        let (now, floor) = self.dedup.clock();
         let c = &self.counters;
         let counted = [
             c.events,
@@ -121,14 +120,7 @@ impl ShardSave {
             c.id_sum,
         ];
         let version = self.settings.definitions_version;
-        let stands = [
-            self.applied_index,
-            self.log_time_ms as u64,
-            version,
-            self.keys.keys(),
-            u64::from(now),
-            u64::from(floor),
-        ];
+        let stands = [self.applied_index, self.log_time_ms as u64, version, self.keys.keys()];
         let WholeSince { minute_ms, hour_ms, day_ms, ids_ms } = self.whole_since;
         let since =
             [minute_ms, hour_ms, day_ms, ids_ms].map(|since| since.unwrap_or(i64::MIN) as u64);
@@ -137,6 +129,7 @@ impl ShardSave {
         checksum::of(
             stands
                 .into_iter()
+                .chain(self.dedup.clock().checksum_words())
                 .chain(since)
                 .chain(counted)
                 .chain(others)

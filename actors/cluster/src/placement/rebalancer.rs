@@ -20,6 +20,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_peer::names::node_names;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::shard_settings::IdAging;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::raft::{Peer, RaftReplica};
 use tallymesh_replica::replicator::{ReplicaStatus, Replicator};
@@ -122,9 +123,14 @@ impl PendingSettings {
     /// Proposes changed settings to the shards that this node leads. The proposals run
     /// concurrently, because a shard without a majority takes a long time.
     async fn propose(&mut self, cluster: &Cluster, state: &MetaState) {
-        let (Some(settings), false) = (&state.settings_for_shards(), cluster.is_leaving()) else {
+        let (Some(mut settings), false) = (state.settings_for_shards(), cluster.is_leaving())
+        else {
             return;
         };
+        let mut shards = (0..cluster.local().count()).map(ShardId);
+        if !settings.id_aging.is_always() && shards.any(|it| cluster.has_long_been_down(it)) {
+            settings.id_aging = IdAging::Paused;
+        }
         if !cluster.has_current_settings(state) {
             // This node may have been disconnected and have outdated settings. If their retention
             // is shorter, the shard would delete data that must be kept.
@@ -133,12 +139,13 @@ impl PendingSettings {
         let replicas = cluster.replicas();
         let led = replicas
             .iter()
-            .filter(|(shard, _)| state.placement.get(usize::from(shard.0)).is_some());
+            .filter(|(shard, _)| state.placement.get(usize::from(shard.0)).is_some())
+            .filter(|(shard, _)| !cluster.is_down(*shard));
         let led = led
             .map(|(shard, replica)| (*shard, replica.status()))
             .filter(|(shard, status)| status.is_leader && !self.is_pending(*shard, status));
         let proposed = join_all(led.map(async |(shard, status)| {
-            (shard, status.term, cluster.local().sync_settings(shard, settings).await)
+            (shard, status.term, cluster.local().sync_settings(shard, &settings).await)
         }))
         .await;
         for (shard, term, waiting) in proposed {

@@ -9,6 +9,8 @@ use crate::{Cluster, Route};
 
 /// How long a node that is stopping waits for the majority of a shard to come back.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(1);
+/// An ordinary failover is over sooner than this.
+const LONG_OUTAGE: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// Whether this node has no connection to a leader of the shard, or that leader has none to a
@@ -31,6 +33,11 @@ impl Cluster {
     pub fn has_been_down_for(&self, shard: ShardId, time: Duration) -> bool {
         let since = self.inner.down_since.read().get(&shard).copied();
         since.is_some_and(|since| self.now().saturating_sub(since) >= time) && self.is_down(shard)
+    }
+
+    /// Whether the shard has had no leader with a majority for longer than a failover takes.
+    pub fn has_long_been_down(&self, shard: ShardId) -> bool {
+        self.has_been_down_for(shard, LONG_OUTAGE)
     }
 
     /// Whether this node is stopping, and too few nodes are left for the shard to take a write. A

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tallymesh_protocol::command::encode_configure;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_storage::files::ShardFiles;
@@ -340,13 +339,8 @@ impl LocalShards {
             return None;
         }
         // Without a majority this would wait for ever, and block the node's shutdown.
-        match tokio::time::timeout(
-            SETTINGS_TIME_MAX,
-            running.parts.propose(|time_ms| encode_configure(time_ms, wanted)),
-        )
-        .await
-        {
-            Ok(Ok(_)) => None,
+        match tokio::time::timeout(SETTINGS_TIME_MAX, running.parts.configure(wanted)).await {
+            Ok(Ok(())) => None,
             Ok(Err(error)) => {
                 tracing::info!(
                     %shard, error, "could not update the shard's settings; retrying"

@@ -5,6 +5,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use tallymesh_protocol::command::{encode_requests, encode_tick};
+use tallymesh_storage::dedup::OUTAGE_SECONDS_MIN;
 use tokio::sync::oneshot;
 
 use super::commit::{Effect, GroupCommit, Input, Part};
@@ -14,9 +15,11 @@ use crate::append::{AppendError, AppendOutcome};
 use crate::raft::StopReason;
 use crate::replicator::{Committed, ReplicatorError};
 
-/// Maximum time between ticks on a shard without other entries. Retention and the dedup horizon
-/// advance in whole days, and each tick costs a log entry.
+/// Maximum time between ticks on a shard without other entries, each of which costs a log entry.
+/// Empty shards get them too: a shard's last entry says up to when a copy of it is complete.
 const IDLE_TICK_MS: i64 = 10 * 60 * 1_000;
+
+const _: () = assert!(IDLE_TICK_MS < OUTAGE_SECONDS_MIN as i64 * 1_000);
 
 /// The channel for the result of an append, and the permit that is released when the result is
 /// sent.
@@ -153,7 +156,8 @@ impl State {
         let now_ms = self.parts.clock.wall_ms();
         let is_due = applied.state.due_ms().is_some_and(|due_ms| due_ms <= now_ms);
         let is_old = now_ms.saturating_sub(applied.state.log_time_ms()) >= IDLE_TICK_MS;
-        is_due || (is_old && applied.state.has_data())
+        // The first entry has to be the settings, which wait until the cluster's time is known.
+        is_due || (is_old && applied.state.is_configured())
     }
 
     fn notify_drained(&mut self) {

@@ -65,8 +65,7 @@ impl ShardRouter {
         self.inner.meta.decide(command).await?;
         self.inner.meta.save();
         let _guard = self.inner.settings_lock.lock().await;
-        let state = self.inner.meta.state();
-        let Some(wanted) = &state.settings_for_shards() else { return Ok(()) };
+        let Some(wanted) = &self.settings_alone() else { return Ok(()) };
         for shard in self.local().running() {
             if let Err(error) = shard.parts.apply_settings(wanted).await {
                 tracing::warn!(

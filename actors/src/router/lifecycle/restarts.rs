@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::shard_settings::{IdAging, ShardSettings};
 use tallymesh_replica::local::SHARDS;
 use tallymesh_replica::raft::StopReason;
+use tallymesh_storage::shard::ShardState;
 
 use crate::router::{Inner, ShardRouter};
 
@@ -56,6 +58,7 @@ impl ShardRouter {
             }
         }
         if self.cluster().is_none() {
+            self.pause_ids().await;
             if let Err(error) = self.inner.meta.restart_alone_if_ended().await {
                 tracing::error!(error, "could not restart the metadata group; retrying");
             }
@@ -63,6 +66,36 @@ impl ShardRouter {
             // being truncated.
             if self.inner.meta.stop_reason().is_none() {
                 self.inner.meta.save();
+            }
+        }
+    }
+
+    /// The settings for the shards of a node without peers. In a fleet, the rebalancer decides.
+    pub(in crate::router) fn settings_alone(&self) -> Option<ShardSettings> {
+        let mut wanted = self.inner.meta.state().settings_for_shards()?;
+        if !wanted.id_aging.is_always() && self.has_stopped_shard() {
+            wanted.id_aging = IdAging::Paused;
+        }
+        Some(wanted)
+    }
+
+    fn has_stopped_shard(&self) -> bool {
+        (0..self.shards()).any(|shard| self.local().why_stopped(ShardId(shard)).is_some())
+    }
+
+    /// Has the other shards keep their ids once one has stopped. Only a restart brings it back.
+    async fn pause_ids(&self) {
+        if !self.has_stopped_shard() {
+            return;
+        }
+        let (local, _guard) = (self.local(), self.inner.settings_lock.lock().await);
+        let ages = |state: &ShardState| state.settings().id_aging == IdAging::WhileRunning;
+        for shard in (0..self.shards()).map(ShardId) {
+            if local.why_stopped(shard).is_none()
+                && local.glance(shard, ages) == Some(true)
+                && let Some(wanted) = self.settings_alone()
+            {
+                local.sync_settings(shard, &wanted).await;
             }
         }
     }
@@ -75,7 +108,7 @@ impl ShardRouter {
         let shard = stop.shard();
         local.log().take_up(shard.0);
         let opened = local.open_alone(inner.meta.me(), stop).await;
-        if let (Ok(parts), Some(wanted)) = (&opened, &inner.meta.state().settings_for_shards())
+        if let (Ok(parts), Some(wanted)) = (&opened, &self.settings_alone())
             && let Err(error) = parts.apply_settings(wanted).await
         {
             tracing::warn!(%shard, error, "restarted shard could not apply the current settings");

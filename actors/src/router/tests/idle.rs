@@ -22,10 +22,28 @@ fn idle_shards_close_their_windows_and_then_write_very_little() {
         assert_eq!(router.status()[0].open_rows, 0, "closed by ticks, nothing else came");
         tokio::time::sleep(3 * HOUR).await;
         let after_hours: Vec<u64> = router.status().iter().map(|s| s.last_log_index).collect();
-        let written = after_hours[0] - before[0];
-        assert!((2..=30).contains(&written), "{written} entries in three hours");
-        assert_eq!(after_hours[1], before[1], "an empty shard writes nothing");
+        for shard in [0, 1] {
+            let written = after_hours[shard] - before[shard];
+            assert!((18..=30).contains(&written), "{written} entries in three hours");
+        }
         assert_eq!(counts(&router).await, BTreeMap::from([(0, 100), (1, 0)]));
+        router.shutdown().await;
+    });
+}
+
+#[test]
+fn more_lateness_does_not_take_the_watermark_of_an_idle_shard_back() {
+    run(async {
+        let clock = Arc::new(VirtualClock { start: Instant::now() });
+        let options = options(Arc::new(SimDisk::new()), clock.clone(), Path::new("/data"), 1);
+        let router = start::start(options, Blocking::Inline, None).await.expect("start");
+        let parts = router.local().running()[0].parts.clone();
+        tokio::time::sleep(Duration::from_secs(5 * 60)).await;
+        let watermark_ms = || parts.state.read().state.watermark_at_ms(clock.wall_ms());
+        let before_ms = watermark_ms();
+        let wanted = ShardSettings { lateness_ms: 86_400_000, ..settings() };
+        parts.apply_settings(&wanted).await.expect("applied");
+        assert!(watermark_ms() >= before_ms);
         router.shutdown().await;
     });
 }

@@ -2257,7 +2257,7 @@ export interface components {
             /**
              * Format: int64
              * @description Number of newly counted events that are older than the deduplication horizon
-             *     (`dedup.horizon`). Any that were sent before are counted again. Omitted if there are none.
+             *     (`dedup.horizon`). Any that were sent before may count twice. Omitted if there are none.
              */
             beyond_horizon?: number;
             /**
@@ -5662,7 +5662,7 @@ export interface components {
             /**
              * Format: date-time
              * @description Until when the ids of all events from `arrived_from` on are known, so that those with an id
-             *     can be sent again. Null if some are older than `dedup.horizon` already.
+             *     can be sent again. Null if some have expired, or a shard does not say.
              */
             resend_until: string | null;
             /** @description Shards that may lack events. */

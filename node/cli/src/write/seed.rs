@@ -318,7 +318,7 @@ fn report(
         }
         if totals.beyond_horizon > 0 {
             let detail = "are older than `dedup.horizon`, for which the node remembers ids: if \
-                          they had been sent before, they are now counted twice";
+                          they had been sent before, they may now count twice";
             text.push_str(&format!("  {} {detail}\n", number(totals.beyond_horizon)));
         }
         if totals.reasons.iter().any(|reason| reason.contains("no offset from UTC")) {

@@ -366,7 +366,7 @@ fn extend_dedup_horizon(
     now_ms: i64,
 ) -> Option<Horizon> {
     let settings = state.settings.as_mut()?;
-    // The time of an empty shard stands still.
+    // An empty shard has no ids, and in older builds its time stood still.
     let with_events = manifest.shards.iter().filter(|shard| shard.events > 0);
     let oldest_ms = with_events.map(|shard| shard.log_time_ms).min()?;
     let needed_ms = horizon(settings.dedup_horizon_ms, oldest_ms, now_ms);

@@ -97,7 +97,7 @@ pub struct Ack {
     /// Number of events without a timestamp. They are counted at their arrival time.
     pub without_time: u32,
     /// Number of newly counted events that are older than the deduplication horizon
-    /// (`dedup.horizon`). Any that were sent before are counted again. Omitted if there are none.
+    /// (`dedup.horizon`). Any that were sent before may count twice. Omitted if there are none.
     #[serde(skip_serializing_if = "is_zero")]
     #[schema(required = false)]
     pub beyond_horizon: u64,

@@ -508,13 +508,13 @@ impl Replays {
                 state.pin_raw(&pinned),
                 state.prepare(&by_day),
                 kept,
-                state.forgets_more(),
+                (state.forgets_more(), state.id_expiry().clock.known_from_ms()),
                 state.with_rows(),
                 state.forgot_ms(),
                 state.taken().stretches().len(),
             )
         };
-        let (status, raw, counted, kept, ids_max, with_rows, forgot_ms, remembered) =
+        let (status, raw, counted, kept, (ids_max, known_ms), with_rows, forgot_ms, remembered) =
             self.look(shard, take).await?;
         let Some(status) = status.filter(|status| status.attempt == attempt) else {
             return Err(ReplayError::Transient(
@@ -526,11 +526,8 @@ impl Replays {
             .with_old(&self.router, &self.history, order, &order.metrics(tenant), &kept)
             .await?;
         let (days, ahead_ms) = (order.days.clone(), days::ahead_ms(&self.router));
-        // Ids of slightly older events may still be remembered.
-        let now_ms = self.router.clock().wall_ms();
-        let known_ms = now_ms
-            .saturating_sub_unsigned(self.router.agreed().dedup_horizon_ms(now_ms))
-            .saturating_sub(MINUTE_MS);
+        // An event's time of arrival is a little earlier than the log time of its id.
+        let known_ms = known_ms - MINUTE_MS;
         let takes = order.back.as_ref().map(|back| {
             // Events with other names may have arrived since the plan was made. They are not
             // deleted, because the metrics that counted them are not recomputed.

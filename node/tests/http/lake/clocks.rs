@@ -63,6 +63,16 @@ async fn a_full_disk_deletes_nothing_of_the_future() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_does_not_take_on_a_clock_that_is_years_ahead() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, roomy).await;
+    node.stop().await;
+    clock.jump(TEN_YEARS_MS);
+    assert!(node.start_another(node.config.clone()).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_start_years_later_has_to_be_confirmed() {
     let (mut node, clock) = start().await;
     node.stop().await;

@@ -28,8 +28,7 @@ const KEY_HEAD_BYTES: usize = 5;
 pub(super) struct Recount {
     dedup: Dedup,
     log_time_ms: i64,
-    horizon_ms: u64,
-    definitions_version: u64,
+    settings: ShardSettings,
     /// Numbers of metrics, by the first bytes of their keys.
     numbers: HashMap<Vec<u8>, u32>,
     pub metrics: Vec<MetricName>,
@@ -58,8 +57,7 @@ impl Recount {
         Self {
             dedup,
             log_time_ms,
-            horizon_ms: settings.dedup_horizon_ms,
-            definitions_version: settings.definitions_version,
+            settings: settings.clone(),
             numbers: HashMap::new(),
             metrics: Vec::new(),
             hours: HashMap::new(),
@@ -96,7 +94,7 @@ impl Recount {
         };
         let view = CommandView::parse(command).map_err(|e| StorageError::Invalid(e.to_string()))?;
         self.log_time_ms = self.log_time_ms.max(view.log_time_ms);
-        self.dedup.advance(self.log_time_ms, self.horizon_ms);
+        self.dedup.advance(self.log_time_ms, (&self.settings).into());
         match view.body {
             // These entries do not count events.
             CommandBody::Tick | CommandBody::History(..) => {}
@@ -119,10 +117,7 @@ impl Recount {
                     }));
                 }
             }
-            CommandBody::Configure(settings) => {
-                (self.horizon_ms, self.definitions_version) =
-                    (settings.dedup_horizon_ms, settings.definitions_version);
-            }
+            CommandBody::Configure(settings) => self.settings = self.settings.followed_by(settings),
             CommandBody::Batches(parts) => {
                 for part in parts {
                     // Malformed parts were refused and not counted.
@@ -139,7 +134,7 @@ impl Recount {
 
     fn was_taken(&self, batch: &ArchivedShardBatch) -> bool {
         let is_sane = |time_ms: i64| (-EVENT_TIME_MS_MAX..=EVENT_TIME_MS_MAX).contains(&time_ms);
-        batch.definitions_version.to_native() >= self.definitions_version
+        batch.definitions_version.to_native() >= self.settings.definitions_version
             && batch.times.iter().all(|time| is_sane(time.to_native()))
     }
 

@@ -55,7 +55,9 @@ const VERSION_LAST_BY_VALUE: u32 = 13;
 /// 14: times whose windows were lost; written if there are any.
 const VERSION_LOST: u32 = 14;
 /// 15: staged history files; written if there are any.
-const VERSION: u32 = 15;
+const VERSION_STAGED: u32 = 15;
+/// 16: ids that do not age during outages; written once that is switched on.
+const VERSION: u32 = 16;
 const VERSION_MIN: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Offset from which the CRC covers the manifest.
@@ -128,7 +130,8 @@ impl Manifest {
         let has_moved =
             !self.windows.history.is_none() || self.keys.changes > 0 || self.used_keys.is_some();
         match (has_moved, self.answers.is_empty()) {
-            _ if !self.windows.history.staged.is_empty() => VERSION,
+            _ if !self.settings.id_aging.is_always() => VERSION,
+            _ if !self.windows.history.staged.is_empty() => VERSION_STAGED,
             _ if !self.windows.history.lost.is_empty() => VERSION_LOST,
             _ if self.settings.last_by_value => VERSION_LAST_BY_VALUE,
             _ if self.raw.has_taken_by_day() => VERSION_TAKEN_BY_DAY,

@@ -105,10 +105,10 @@ pub fn check_alone(options: &NodeOptions) -> Result<(), StartError> {
 /// # Errors
 /// The clock is further ahead than the node may have been stopped for.
 pub fn check_clock(options: &NodeOptions, shards: &[&ShardParts]) -> Result<(), StartError> {
-    // Empty shards have nothing to lose, and their time stands still.
+    // Empty shards count too: they would keep the wrong time for the events to come.
     let times_ms = shards.iter().filter_map(|shard| {
         let applied = shard.state.read();
-        applied.state.has_data().then_some(applied.state.log_time_ms())
+        applied.state.is_configured().then_some(applied.state.log_time_ms())
     });
     let Some(last_ms) = times_ms.max() else { return Ok(()) };
     let now_ms = options.clock.wall_ms();

@@ -4,13 +4,16 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};
-use tallymesh_cluster::AdminError;
 use tallymesh_cluster::meta::losses::{self, Loss};
+use tallymesh_cluster::{AdminError, ClusterShard};
 use tallymesh_node_services::documents::doubts;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::hash::{ShardId, named_shards};
 use tallymesh_protocol::query::request::{Zone, moment};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, MINUTE_MS, rfc3339};
+use tallymesh_replica::ShardStatus;
+use tallymesh_storage::dedup::IdExpiry;
 use utoipa::ToSchema;
 
 use super::moves::refused;
@@ -66,7 +69,7 @@ pub struct RecordedLoss {
     /// Shards that may lack events.
     shards: Vec<u16>,
     /// Until when the ids of all events from `arrived_from` on are known, so that those with an id
-    /// can be sent again. Null if some are older than `dedup.horizon` already.
+    /// can be sent again. Null if some have expired, or a shard does not say.
     #[schema(required, format = DateTime)]
     resend_until: Option<String>,
     /// What can be sent again now, in words.
@@ -114,21 +117,47 @@ impl LossDates {
     }
 }
 
-/// What decides which events can be sent again. Times are milliseconds.
+/// What decides which events can be sent again.
 struct Resending {
-    shards: u16,
-    /// The ids of events that have arrived since then are known, UTC.
-    known_ms: i64,
-    horizon_ms: u64,
+    /// Of each shard, also those that lost nothing, because resent events reach them too. `None` if
+    /// it does not say.
+    ids: Vec<Option<IdExpiry>>,
     lateness_ms: u64,
 }
 
 impl Resending {
+    async fn of(app: &App) -> Self {
+        let statuses: Vec<Option<ShardStatus>> = match app.router.cluster() {
+            None => app.router.status().into_iter().map(Some).collect(),
+            Some(cluster) => {
+                let furthest = |shard: ClusterShard| {
+                    let statuses = shard.replicas.into_iter().filter_map(|replica| replica.status);
+                    // Without a leader, a copy that lags behind would look like an outage.
+                    let is_led = !cluster.is_down(ShardId(shard.shard));
+                    statuses.max_by_key(|status| status.applied_index).filter(|_| is_led)
+                };
+                cluster.cluster_view().await.shards.into_iter().map(furthest).collect()
+            }
+        };
+        let now_ms = app.router.clock().wall_ms();
+        let ids = statuses.into_iter().map(|status| Some(status?.id_expiry?.at(now_ms))).collect();
+        Self { ids, lateness_ms: app.router.agreed().settings().lateness_ms }
+    }
+
     /// Returns [`RecordedLoss::resend_until`] and [`RecordedLoss::advice`].
     fn advise(&self, loss: &Loss) -> (Option<i64>, String) {
-        let (from_ms, known) = (loss.arrivals().start, rfc3339(self.known_ms));
-        if from_ms >= self.known_ms {
-            let until_ms = from_ms.saturating_add_unsigned(self.horizon_ms);
+        let silent = (0..).zip(&self.ids).filter(|(_, ids)| ids.is_none()).map(|(shard, _)| shard);
+        let silent: Vec<u16> = silent.collect();
+        if !silent.is_empty() {
+            let advice = format!(
+                "Send nothing again yet: it is unknown which ids {} can recognise. Recover, start \
+                 or upgrade the nodes that have the copies, then ask again.",
+                named_shards(&silent)
+            );
+            return (None, advice);
+        }
+        let (from_ms, ids) = (loss.arrivals().start, self.ids.iter().flatten());
+        if let Some(until_ms) = ids.clone().map(|ids| ids.known_until_ms(from_ms)).min().flatten() {
             let advice = format!(
                 "Send again what arrived from {} on. Events with an `event_id` count once if you \
                  do so before {}. For more time, raise `dedup.horizon` now.",
@@ -137,31 +166,25 @@ impl Resending {
             );
             return (Some(until_ms), advice);
         }
+        let known = rfc3339(ids.map(|ids| ids.clock.known_from_ms()).max().unwrap_or_default());
         let mut advice = format!(
             "Warning: only the ids of events that arrived from {known} on are still known. If you \
              send others again, all that were not lost are counted twice."
         );
-        if loss.shards.len() >= usize::from(self.shards) {
-            // The times of a loss allow for late events, and a replica may have a little more.
-            let kept_ms = |ms: i64| ms.saturating_add_unsigned(self.lateness_ms) + MINUTE_MS;
-            let since = loss.shards.values().flatten().max().map(|ms| rfc3339(kept_ms(*ms)));
+        // The times of a loss allow for late events, and a replica may have a little more.
+        let kept_ms = |ms: &i64| ms.saturating_add_unsigned(self.lateness_ms) + MINUTE_MS;
+        let since_ms = loss.shards.values().flatten().max().map(kept_ms);
+        if loss.shards.len() >= self.ids.len() && since_ms < Some(loss.at_ms) {
             advice += &format!(
                 " No shard has any that arrived between {} and the recovery.",
-                since.as_deref().unwrap_or("the beginning")
+                since_ms.map_or("the beginning".to_owned(), rfc3339)
             );
         }
         (None, advice)
     }
 }
 
-fn shown(app: &App, id: u32, loss: &Loss) -> RecordedLoss {
-    let (agreed, now_ms) = (app.router.agreed(), app.now_ms());
-    let resending = Resending {
-        shards: app.router.shards(),
-        known_ms: now_ms.saturating_sub_unsigned(agreed.dedup_horizon_ms(now_ms)),
-        horizon_ms: agreed.settings().dedup_horizon_ms,
-        lateness_ms: agreed.settings().lateness_ms,
-    };
+fn shown(resending: &Resending, id: u32, loss: &Loss) -> RecordedLoss {
     let (until_ms, advice) = resending.advise(loss);
     let from = loss.since_ms().map(rfc3339);
     RecordedLoss {
@@ -200,9 +223,14 @@ pub async fn list(State(app): State<AppState>) -> Json<Losses> {
             to: rfc3339(times.end),
         }))
     });
+    let (windows, mut data) = (windows.collect(), Vec::new());
+    if !agreed.losses().is_empty() {
+        let resending = Resending::of(&app).await;
+        data.extend(agreed.losses().iter().map(|(id, loss)| shown(&resending, *id, loss)));
+    }
     Json(Losses {
-        data: agreed.losses().iter().map(|(id, loss)| shown(&app, *id, loss)).collect(),
-        windows: windows.collect(),
+        data,
+        windows,
         events_before: agreed.lost_events_before_ms(app.now_ms()).map(rfc3339),
     })
 }
@@ -231,7 +259,7 @@ pub async fn adjust(
     let replaced = router.change(&by, loss.replace(agreed.state(), id, &by, app.now_ms())).await;
     replaced.map_err(|why| refused(&app, AdminError(why)))?;
     router.has_heard(|state| losses::Losses::of(state).get(&id) == Some(&loss)).await;
-    Ok(Json(shown(&app, id, &loss)))
+    Ok(Json(shown(&Resending::of(&app).await, id, &loss)))
 }
 
 /// Dismiss a loss
@@ -260,28 +288,43 @@ pub async fn dismiss(
     let dismissed = router.change(&by, Loss::dismiss(agreed.state(), id, &by, app.now_ms())).await;
     dismissed.map_err(|why| refused(&app, AdminError(why)))?;
     router.has_heard(|state| !losses::Losses::of(state).contains_key(&id)).await;
-    Ok(Json(shown(&app, id, loss)))
+    Ok(Json(shown(&Resending::of(&app).await, id, loss)))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn operators_are_told_what_would_be_counted_twice() {
-        let resending =
-            Resending { shards: 2, known_ms: 5_000, horizon_ms: 3_000, lateness_ms: 4_000 };
+        // Both shards know the ids from second 1000 on. They were down for an hour since.
+        let ids = |outages: serde_json::Value, now_second: u32| {
+            let clock =
+                json!({"now_second": now_second, "floor_second": 1_000, "outages": outages});
+            let horizon = json!({"ms": 60_000, "aging": "while_running"});
+            serde_json::from_value(json!({"clock": clock, "horizon": horizon})).expect("parses")
+        };
+        let down = |to: u32| ids(json!([{"start": 1_030, "end": to}]), to + 30);
+        let mut resending = Resending { ids: vec![down(4_630), down(4_620)], lateness_ms: 4_000 };
+        let advise = |resending: &Resending, lost: &[Option<i64>]| {
+            resending.advise(&Loss::new(4_600_000, (0..).zip(lost.iter().copied()).collect()))
+        };
         for (lost, until_ms, end) in [
-            (&[Some(5_000)][..], Some(8_000), "raise `dedup.horizon` now."),
-            (&[Some(4_999)], None, "counted twice."),
+            (&[Some(1_020_000)][..], Some(4_670_000), "raise `dedup.horizon` now."),
+            (&[Some(999_999)], None, "counted twice."),
             (&[None], None, "counted twice."),
             (&[Some(1_000), Some(2_000)], None, "1970-01-01T00:01:06Z and the recovery."),
             (&[None, Some(2_000)], None, "1970-01-01T00:01:06Z and the recovery."),
+            (&[None, Some(4_590_000)], None, "counted twice."),
             (&[None, None], None, "the beginning and the recovery."),
         ] {
-            let loss = Loss::new(7_000, (0..).zip(lost.iter().copied()).collect());
-            let (until, advice) = resending.advise(&loss);
+            let (until, advice) = advise(&resending, lost);
             assert!(until == until_ms && advice.ends_with(end), "{lost:?}: {until:?} {advice}");
         }
+        resending.ids[1] = None;
+        let (until, advice) = advise(&resending, &[Some(1_020_000)]);
+        assert!(until.is_none() && advice.contains("which ids shard 1 can"), "{advice}");
     }
 }

@@ -11,7 +11,7 @@ const EXAMPLES: &str = "\
 `tallymesh cluster recover` may lose acknowledged events. Answers about their time then say that
 they are incomplete, and the history files and the last backup that may hold them are kept.
 Send again only what arrived in that time, whatever its date, and do so soon: an `event_id` is
-recognised only for `dedup.horizon`. The list says how long that leaves you.
+recognised only for `dedup.horizon`, outages aside. The list says how long that leaves you.
 
 Examples:
   List the losses:
