@@ -244,6 +244,8 @@ pub async fn heartbeats(cluster: Cluster, mut context: Context) {
     while context.wait(tick.tick()).await.is_some() {
         let members = cluster.connected().into_iter().filter(|member| *member != cluster.inner.me);
         join_all(members.map(|member| send_heartbeat(&cluster, member))).await;
+        // Also without any answer, since this node may be a majority by itself.
+        cluster.renew_metadata_lease();
         cluster.note_outages();
     }
 }
@@ -279,6 +281,7 @@ async fn send_heartbeat(cluster: &Cluster, member: u64) {
                 None => {}
             }
             cluster.inner.leaders.heard(member, heartbeat, asked_at);
+            cluster.renew_metadata_lease();
         }
         Err(error) => {
             tracing::warn!(

@@ -369,6 +369,10 @@ impl Cluster {
             removal_notice: None,
             definitions_version: state.definitions_version(),
             settings_version: state.settings_version,
+            metadata_index: self
+                .meta()
+                .filter(|meta| meta.stop_reason().is_none() && self.local().log_works().is_ok())
+                .map(|meta| meta.applied_index()),
             taken: self.inner.services.usage.mine(),
             exports: self.inner.services.exports(),
             store: self.store_report(),

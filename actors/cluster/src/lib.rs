@@ -101,6 +101,7 @@ struct Inner {
     files: PeerFiles,
     loans: Arc<replicas::loans::Loans>,
     leaders: Leaders,
+    metadata_lease: readiness::metadata_lease::MetadataLease,
     /// This node's capacity and the sizes of its replicas, as last measured.
     measured: RwLock<services::room::Room>,
     clocks: Clocks,

@@ -224,6 +224,10 @@ pub struct Heartbeat {
     pub definitions_version: u64,
     #[serde(default)]
     pub settings_version: u64,
+    /// The last entry of the metadata that the sender has applied. `None` if it cannot apply more
+    /// at present, and from older builds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_index: Option<u64>,
     /// Events that the sender has received since it started, for tenants with a rate limit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub taken: IngestCounts,

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use tallymesh_peer::{Lane, Rpc, RpcKind};
 use tallymesh_replica::replicator::ReplicatorError;
 use tokio::time::Instant;
 
 use crate::messages::{self, Ask, Proposed};
 use crate::meta::MetaCommand;
-use crate::meta::group::{META, MetaGroup};
+use crate::meta::group::MetaGroup;
 use crate::{Cluster, REQUEST_TIMEOUT};
 
 /// Delay before a proposal is retried.
@@ -20,11 +18,7 @@ impl Cluster {
     /// time of the call, so that later reads on this node see it.
     async fn hear_from(&self, leader: u64, meta: &MetaGroup, deadline: Instant) {
         let until = deadline.min(Instant::now() + REQUEST_TIMEOUT);
-        let rpc =
-            Rpc { kind: RpcKind::ReadIndex, shard: META, lane: Lane::Normal, body: Bytes::new() };
-        let answer = self.inner.peers.call_member(leader, rpc, until).await;
-        let index = answer.ok().and_then(|answer| messages::from_bytes::<u64>(&answer).ok());
-        if let Some(index) = index {
+        if let Some(index) = self.metadata_index_at(leader, until).await {
             let left = until.saturating_duration_since(Instant::now());
             // The command is committed even if this node does not learn of it in time.
             let _ = meta

@@ -2,6 +2,7 @@
 //! its replicas are up to date. Also decides which node is responsible for a task that only one of
 //! them should do (`is_on_duty`).
 
+pub(super) mod metadata_lease;
 mod outages;
 pub(super) mod removal;
 

@@ -301,6 +301,7 @@ pub async fn start(
         clocks,
         leading: Default::default(),
         down_since: Default::default(),
+        metadata_lease: Default::default(),
         transfers: Default::default(),
         failovers: Default::default(),
         store_checks: Default::default(),

@@ -283,6 +283,7 @@ impl ShardRouter {
             let steps = cluster.set(by, change, dry_run).await?;
             if !dry_run {
                 self.has_heard(|state| state.settings_version > version).await;
+                Box::pin(cluster.await_metadata_everywhere()).await;
             }
             return Ok(steps);
         }
@@ -295,7 +296,8 @@ impl ShardRouter {
         Ok(Vec::new())
     }
 
-    /// Proposes a change that somebody asked for, and records the author.
+    /// Proposes a change that somebody asked for, and records the author. Their next request sees
+    /// it, at whichever node.
     ///
     /// # Errors
     /// Why it was refused, as text for operators.
@@ -306,7 +308,11 @@ impl ShardRouter {
             by,
             self.inner.options.clock.wall_ms(),
         )?;
-        self.decide(command).await
+        self.decide(command).await?;
+        if let Some(cluster) = self.cluster() {
+            Box::pin(cluster.await_metadata_everywhere()).await;
+        }
+        Ok(())
     }
 
     /// Waits briefly until `is_there` is true for the metadata applied on this node. The next

@@ -6,6 +6,7 @@ mod growth;
 mod lost_nodes;
 mod majority;
 mod moved_shards;
+mod paused_node;
 mod returning_nodes;
 mod room;
 mod shared_log;

@@ -75,7 +75,8 @@ struct Shared {
 impl Shared {
     /// Authenticates the client by its key. Checked again for every statement, as for every HTTP
     /// request, because keys expire.
-    fn caller(&self, peer: SocketAddr, headers: &HeaderMap) -> Result<Caller, Problem> {
+    async fn caller(&self, peer: SocketAddr, headers: &HeaderMap) -> Result<Caller, Problem> {
+        self.app.auth.keyring.catch_up().await;
         let head = authenticator::RequestHead {
             peer: Some(peer.ip()),
             method: &Method::POST,

@@ -182,7 +182,7 @@ impl QueryService {
         let agreed = self.agreed();
         let prepared = self.prepare(caller, query, now_ms)?;
         let timeout = self.timeout_of(&prepared);
-        let answered = if may_be_cached(&prepared) {
+        let answered = if self.may_be_cached(&prepared) {
             // Other clients may join this evaluation with longer timeouts.
             let evaluate =
                 Box::pin(self.evaluate(caller, prepared.clone(), timeout.max(self.timeout())));
@@ -215,7 +215,7 @@ impl QueryService {
         // than those it was planned with.
         let agreed = self.agreed();
         let prepared = self.prepare(caller, query, now_ms)?;
-        if !may_be_cached(&prepared) {
+        if !self.may_be_cached(&prepared) {
             return evaluate.await;
         }
         // This only checks the limits. The component queries count against them when they run.
@@ -239,6 +239,7 @@ impl QueryService {
         caller: &Caller,
         now_ms: i64,
     ) -> Result<Answer, Problem> {
+        self.shared.router.await_current_metadata().await;
         let prepared = self.prepare(caller, asked.clone(), now_ms)?;
         let timeout = self.timeout_of(&prepared);
         self.run_as(query, caller, timeout, |run| async move { run.answer(&prepared).await }).await
@@ -411,6 +412,14 @@ impl QueryService {
             .map_err(|_| late())?
     }
 
+    /// Whether the answer may come from the cache. A query with a token must include a certain
+    /// write, which only a fresh answer is sure to do. A node that is cut off may have missed
+    /// deletions.
+    fn may_be_cached(&self, prepared: &PreparedQuery) -> bool {
+        let query = &prepared.query;
+        query.may_be_cached && query.token.is_none() && self.shared.router.has_current_metadata()
+    }
+
     fn timeout_of(&self, prepared: &PreparedQuery) -> Duration {
         prepared.query.timeout_ms.map_or(self.timeout(), Duration::from_millis)
     }
@@ -422,12 +431,6 @@ impl QueryService {
         answer.receipt.took_ms = took.as_millis() as u64;
         self.shared.metrics.queried(now, took);
     }
-}
-
-/// Whether the answer may come from the cache. A query with a token must include a certain write,
-/// which only a fresh answer is sure to do.
-fn may_be_cached(prepared: &PreparedQuery) -> bool {
-    prepared.query.may_be_cached && prepared.query.token.is_none()
 }
 
 /// Returns the metrics whose late events can change the answer. For counts of people this is every

@@ -87,6 +87,11 @@ impl Leaders {
         self.0.read().heartbeats.get(&member).map(|(_, at)| *at)
     }
 
+    /// When this member's last heartbeat was requested, and its [`Heartbeat::metadata_index`].
+    pub fn metadata_index_of(&self, member: u64) -> Option<(Duration, Option<u64>)> {
+        self.0.read().heartbeats.get(&member).map(|(heartbeat, at)| (*at, heartbeat.metadata_index))
+    }
+
     /// The last sizes and capacities that other members have reported.
     pub fn room(&self) -> Room {
         let known = self.0.read();

@@ -1,7 +1,6 @@
 //! Reports whether this node can accept writes and, if not, why.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tallymesh_cluster::Cluster;
 use tallymesh_protocol::hash::{ShardId, named_shards};
@@ -9,9 +8,6 @@ use tallymesh_replica::local::replicas::Slot;
 use tallymesh_storage::clock::Clock;
 
 use crate::router::ShardRouter;
-
-/// An ordinary failover is over sooner than this.
-const LONG_OUTAGE: Duration = Duration::from_secs(10);
 
 impl ShardRouter {
     /// Returns the clock for log time and for checking event times: the cluster's clock, or the
@@ -71,7 +67,7 @@ impl ShardRouter {
 
     /// Whether the shard has had no leader with a majority for longer than a failover takes.
     pub fn has_long_been_down(&self, shard: ShardId) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.has_been_down_for(shard, LONG_OUTAGE))
+        self.cluster().is_some_and(|cluster| cluster.has_long_been_down(shard))
     }
 
     /// Returns the shards that this node cannot write to, either because it cannot reach a leader
@@ -97,6 +93,19 @@ impl ShardRouter {
     /// shorter ones than the cluster.
     pub fn has_current_settings(&self) -> bool {
         self.cluster().is_none_or(|cluster| cluster.has_current_settings(&cluster.state()))
+    }
+
+    /// Whether a majority has recently confirmed that this node's metadata is up to date.
+    pub fn has_current_metadata(&self) -> bool {
+        self.cluster().is_none_or(Cluster::has_current_metadata)
+    }
+
+    /// Lets a node that was paused, cut off or restarted catch up with metrics, keys and deletions.
+    /// If it cannot within a few seconds, it goes on with what it knows.
+    pub async fn await_current_metadata(&self) {
+        if let Some(cluster) = self.cluster().filter(|cluster| !cluster.has_current_metadata()) {
+            Box::pin(cluster.await_current_metadata()).await;
+        }
     }
 
     /// Whether this node reaches most voters of the metadata group. Shards can take events for

@@ -200,13 +200,20 @@ async fn metadata_group_gets_a_new_leader_when_the_leaders_replica_has_stopped()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changed_setting_is_visible_at_once_on_the_node_that_was_asked() {
+async fn change_is_visible_at_once_on_every_node() {
     let nodes = cluster_of(3).await;
+    until("all have leases", || nodes.iter().all(|node| node.0.has_current_metadata())).await;
+    let everywhere = async |holds: &dyn Fn(&ShardRouter) -> bool| {
+        for (router, ..) in &nodes {
+            router.await_current_metadata().await;
+            assert!(holds(router));
+        }
+    };
     let (router, _, _) = nodes
         .iter()
         .find(|(_, cluster, _)| !cluster.meta().is_some_and(|meta| meta.leads()))
         .expect("two follow");
-    for future_tolerance_ms in 1..=3 {
+    for future_tolerance_ms in 1..=10 {
         let intake = Some(IntakeSettings { future_tolerance_ms, ..IntakeSettings::default() });
         router
             .change_settings(
@@ -216,11 +223,11 @@ async fn changed_setting_is_visible_at_once_on_the_node_that_was_asked() {
             )
             .await
             .expect("set");
-        assert_eq!(router.agreed().intake().future_tolerance_ms, future_tolerance_ms);
+        everywhere(&|it| it.agreed().intake().future_tolerance_ms == future_tolerance_ms).await;
         let tenant = Tenant::default();
         let version = router.definitions_of(&tenant).version();
         router.define(&Author::default(), &tenant, version, Vec::new()).await.expect("defined");
-        assert_eq!(router.definitions_of(&tenant).version(), version + 1);
+        everywhere(&|it| it.definitions_of(&tenant).version() == version + 1).await;
     }
     futures::future::join_all(nodes.iter().map(|(router, _, _)| router.shutdown())).await;
 }

@@ -320,12 +320,16 @@ impl Connection {
         caller
     }
 
-    /// Like `caller`, but waits and retries while the key is over its rate limit. Clients would
-    /// treat that error as permanent and drop their events.
+    /// Like `caller`, but waits and retries while the key is over its rate limit, or may be too new
+    /// for this node. Clients would treat those errors as permanent and drop their events.
     async fn caller_with_retry(&mut self) -> Result<Caller, Problem> {
         let until = self.shared.app.monotonic() + KAFKA_RETRY_TIME_MAX;
         loop {
-            let caller = self.caller();
+            let mut caller = self.caller();
+            if caller.is_err() && !self.shared.app.router.has_current_metadata() {
+                self.shared.app.auth.keyring.catch_up().await;
+                caller = self.caller();
+            }
             let Err(Problem { code: ErrorCode::RateLimited, retry_after_ms, .. }) = &caller else {
                 return caller;
             };

@@ -223,7 +223,7 @@ impl Handshake<'_> {
                 headers.insert(AUTHORIZATION, key);
             }
         }
-        if let Err(problem) = self.shared.caller(self.peer, &headers) {
+        if let Err(problem) = self.shared.caller(self.peer, &headers).await {
             let hint = "Use any user name, and a key with the scope `sql` as password. `tallymesh \
                         keys create --scope sql` creates one.";
             return Ok(Err(match problem.code {

@@ -21,8 +21,8 @@ use tower_http::catch_panic::ResponseForPanic;
 use super::cors;
 use crate::access::{self, Access};
 use crate::body::{DeadlineBody, Pace, discard};
-use crate::caller::Caller;
 use crate::caller::authenticator::RequestHead;
+use crate::caller::{Caller, Scope};
 use crate::ids::IdGenerator;
 use crate::limits::{REQUEST_ID_BYTES_MAX, SMALL_BODY_BYTES_MAX};
 use crate::metrics::Metrics;
@@ -146,7 +146,17 @@ where
     let request = request.map(|body| Body::new(DeadlineBody::new(body, pace)));
 
     let origin = request.headers().get(ORIGIN).cloned();
-    let (mut response, has_key) = match authenticate(app, &request, access) {
+    // Events wait for the metadata only if they would be refused, since their key may be new.
+    let is_ingest = access == Access::Tenant(Scope::Ingest);
+    if !is_ingest && access != Access::Public {
+        app.auth.keyring.catch_up().await;
+    }
+    let mut caller = authenticate(app, &request, access);
+    if is_ingest && caller.is_err() && !app.router.has_current_metadata() {
+        app.auth.keyring.catch_up().await;
+        caller = authenticate(app, &request, access);
+    }
+    let (mut response, has_key) = match caller {
         Ok(caller) => {
             let has_key = caller.key.is_some();
             (as_problem(run(request, caller).await).await, has_key)

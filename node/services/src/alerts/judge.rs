@@ -136,6 +136,7 @@ async fn judge_due(
     done: &mut JudgedUntil,
     held: &mut fleet::HeldSince,
 ) {
+    app.router.await_current_metadata().await;
     let agreed = app.router.agreed();
     let state = agreed.state();
     if !state.all_read(FORMAT_DOCUMENTS) {

@@ -372,7 +372,9 @@ impl RaftStateMachine<ShardRaft> for MetaMachine {
         }
         let (position, state) = (file.position.clone(), Arc::new(file.state.clone()));
         self.save(file).await.map_err(|e| self.failed(&e))?;
-        *self.position.lock() = position;
+        // Both under the lock, so that nobody sees the new index with the old state.
+        let mut applied = self.position.lock();
+        *applied = position;
         self.state.send_replace(state);
         Ok(())
     }

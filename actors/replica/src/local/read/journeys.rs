@@ -205,7 +205,7 @@ impl LocalShards {
         }
     }
 
-    fn identities(
+    pub(super) fn identities(
         &self,
         cluster: &dyn ClusterContext,
         tenant: &str,

@@ -11,7 +11,6 @@ use tallymesh_protocol::hash::{IdentityKeys, ShardId};
 use tallymesh_protocol::query::answer::PartialAnswer;
 use tallymesh_protocol::query::gap::{self, GAPS_MAX, Gap};
 use tallymesh_protocol::query::request::{MetricSelector, ShardQuery};
-use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::shard::{Openers, PinnedQuery, QueryFailed};
 use tallymesh_storage::windows::{KeptFile, Remaining};
 use tokio::time::Instant;
@@ -32,8 +31,8 @@ struct QueryRun {
     cancelled: Arc<AtomicBool>,
     answered: Arc<AtomicU32>,
     local: LocalShards,
-    /// The keys that hash users and sessions of the query's tenant.
-    identities: Option<IdentityKeys>,
+    /// The keys that hash users and sessions of the query's tenant, if it reads raw events.
+    identities: Result<Option<IdentityKeys>, Problem>,
 }
 
 /// The query of one shard.
@@ -63,6 +62,7 @@ impl QueryRun {
 
     /// Pins what a shard has now.
     fn pin(self: &Arc<Self>, shard: &Shard) -> Result<MetricScan, Problem> {
+        let identities = self.identities.clone()?;
         // The closed timestamp is read before the state, so that every event missing from the state
         // has a later log time.
         let closed_timestamp_ms = shard.closed_timestamp_ms().unwrap_or(i64::MIN);
@@ -72,11 +72,7 @@ impl QueryRun {
         }
         Ok(MetricScan {
             run: self.clone(),
-            pinned: applied
-                .state
-                .prepare(&self.query)
-                .with_identities(self.identities)
-                .at(self.now()),
+            pinned: applied.state.prepare(&self.query).with_identities(identities).at(self.now()),
             watermark_ms: applied.state.watermark_at_ms(closed_timestamp_ms),
             gaps: Vec::new(),
         })
@@ -178,8 +174,8 @@ impl LocalShards {
         let _cancel = CancelOnDrop(cancelled.clone());
         let run = Arc::new(QueryRun {
             identities: matches!(query.metric, MetricSelector::Events(_))
-                .then(|| cluster.identities(&Tenant::new(&query.tenant)))
-                .flatten(),
+                .then(|| self.identities(cluster, &query.tenant))
+                .transpose(),
             query,
             deadline: began + timeout,
             cancelled,

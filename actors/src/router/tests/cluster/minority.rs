@@ -6,6 +6,7 @@ use futures::FutureExt;
 use openraft::ChangeMembers;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::group::MetaStorage;
+use tallymesh_protocol::shard_settings::IdAging;
 use tallymesh_replica::raft::{Alone, Peer};
 use tallymesh_replica::replicator::ReplicatorError;
 
@@ -201,5 +202,56 @@ async fn a_query_does_not_wait_for_a_shard_that_has_long_been_down() {
     let query = router.query(count_query(), TIMEOUT, Partial::Fail);
     let found = query.now_or_never().expect("does not wait");
     assert!(matches!(&found.answers[..], [(_, answer)] if is_unavailable(answer)));
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_is_retried_while_another_shard_is_down_counts_once() {
+    retry_beside_a_stopped_shard(true).await;
+    retry_beside_a_stopped_shard(false).await;
+}
+
+async fn retry_beside_a_stopped_shard(has_peer_port: bool) {
+    const OTHER: ShardId = ShardId(1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let clock =
+        Arc::new(SkippingClock { machine: SystemClock::new(), skipped_ms: AtomicU64::new(0) });
+    let mut options = options(Arc::new(RealDisk), clock.clone(), dir.path(), 2);
+    options.settings.dedup_horizon_ms = 300_000;
+    let (waiting, _) = watch::channel(String::new());
+    let router = if has_peer_port {
+        ShardRouter::start_cluster(options, alone(), &waiting).await
+    } else {
+        crate::router::lifecycle::start::start(options, Blocking::Threads, None).await
+    };
+    let router = router.expect("starts");
+    until("it is ready", || router.is_ready()).await;
+    let counted = async || {
+        let outcomes = router.append(vec![(OTHER, batch(0..10))], PATIENCE).await;
+        outcomes[0].as_ref().expect("appended").counted
+    };
+    assert_eq!(counted().await, 10);
+    let replica = router.cluster().and_then(|cluster| cluster.replica(SHARD));
+    router.local().shard(SHARD).expect("is open").parts.stop.set(&"on purpose");
+    if let Some((cluster, replica)) = router.cluster().zip(replica) {
+        replica.raft().shutdown().await.expect("ends");
+        until("it is down", || cluster.has_been_down_for(SHARD, Duration::ZERO)).await;
+        clock.skipped_ms.store(10_000, Ordering::Relaxed);
+    }
+    let aging = || router.local().glance(OTHER, |state| state.settings().id_aging);
+    until("ids no longer age", || aging() == Some(IdAging::Paused)).await;
+    for _ in 0..10 {
+        clock.skipped_ms.fetch_add(120_000, Ordering::Relaxed);
+        assert_eq!(counted().await, 0);
+    }
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_majority_doubts_its_metadata_but_does_not_go_on_waiting() {
+    let (router, _, _dir) = survivor().await;
+    until("its lease ends", || !router.has_current_metadata()).await;
+    until("it no longer waits", || router.await_current_metadata().now_or_never().is_some()).await;
+    assert!(!router.has_current_metadata());
     router.shutdown().await;
 }

@@ -92,7 +92,7 @@ impl Connection {
     ) -> Result<Rows, Failed> {
         let shared = self.shared.clone();
         let (app, session) = (&shared.app, &mut self.session);
-        let caller = shared.caller(self.peer, &session.headers).map_err(Refusal::from)?;
+        let caller = shared.caller(self.peer, &session.headers).await.map_err(Refusal::from)?;
         let _own_place = app.queries.admit_client(&caller).map_err(Refusal::from)?;
         let client = PgClient {
             database: session.database.clone(),

@@ -278,10 +278,12 @@ pub async fn answer(
     let own = NodeSql(app);
     let engine = app.named.engine.get().map_or(&own as &dyn Engine, |engine| &**engine);
     let deletions = Stamp::of(app.router.agreed().state(), &caller.tenant);
+    // A node that is cut off may have missed some.
+    let ttl = Some(header.ttl.duration()).filter(|_| app.router.has_current_metadata());
     let (answered, left) = app
         .named
         .answers
-        .get(engine, caller, statement, header.ttl.duration(), app.monotonic(), deletions)
+        .get(engine, caller, statement, ttl.unwrap_or_default(), app.monotonic(), deletions)
         .await?;
     let control = if left.as_secs() == 0 {
         "no-cache".to_owned()

@@ -331,6 +331,12 @@ impl Keyring {
             .cloned()
     }
 
+    /// Waits briefly until this node has the cluster's current metadata, and applies its keys.
+    pub async fn catch_up(&self) {
+        self.router.await_current_metadata().await;
+        self.refresh();
+    }
+
     /// Applies the keys that the cluster has agreed on.
     pub fn refresh(&self) {
         let newest = || self.router.agreed().state().keys.clone();
