@@ -18,6 +18,9 @@ use crate::backup::seal::Seal;
 use crate::backup::vault::{Listed, Vault, list};
 use crate::config::backup::{as_path, check_url};
 
+/// Maximum number of requests in a row that reach other nodes than the one that makes the backup.
+const ATTEMPTS_MAX: usize = 200;
+
 const EXAMPLES: &str = "\
 Examples:
   Back up to a directory on the node's machine, or to a bucket using credentials from the node's \
@@ -209,10 +212,11 @@ async fn make(args: MakeArgs) -> Result<(), CliError> {
     let number = begun["running"]["number"].as_u64().or(begun["outcome"]["number"].as_u64());
     let mut bar: Option<Progress> = None;
     let outcome = loop {
-        let state: Value = client.get_json("/v1/backups", &[]).await?;
+        let state = state_at(&client, &begun["node"]).await?;
         let running = &state["running"];
         if running["number"].as_u64() != number {
-            break state["outcome"].clone();
+            let is_ours = state["outcome"]["number"].as_u64() == number;
+            break if is_ours { state["outcome"].clone() } else { Value::Null };
         }
         if let Some(total) = running["total_bytes"].as_u64() {
             let bar = bar.get_or_insert_with(|| {
@@ -227,6 +231,21 @@ async fn make(args: MakeArgs) -> Result<(), CliError> {
     };
     bar.map(Progress::finish);
     report(&outcome, args.dry_run)
+}
+
+/// Asks until `node` answers. A load balancer also leads to others, which tell of other backups.
+async fn state_at(client: &Client, node: &Value) -> Result<Value, CliError> {
+    for _ in 0..ATTEMPTS_MAX {
+        let state: Value = client.get_json("/v1/backups", &[]).await?;
+        if state["node"] == *node {
+            return Ok(state);
+        }
+    }
+    Err(CliError::Failed(format!(
+        "the backup was begun on node {}, but only other nodes answer at this address: \
+         `tallymesh backup list` shows whether it gets complete",
+        node.as_str().unwrap_or("of an older version")
+    )))
 }
 
 fn report(outcome: &Value, is_dry: bool) -> Result<(), CliError> {

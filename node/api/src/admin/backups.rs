@@ -26,6 +26,8 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// Backup status.
 #[derive(Serialize, ToSchema)]
 struct Backups {
+    /// The node that answers. Behind a load balancer, it may not be the one that makes a backup.
+    node: String,
     /// The backup in progress on this node. Null if there is none.
     #[schema(required)]
     running: Option<RunningBackup>,
@@ -212,7 +214,8 @@ fn shown(app: &App) -> Json<Backups> {
     let failure = record
         .failure
         .map(|failure| BackupFailure { at: rfc3339(failure.at_ms), why: failure.why });
-    Json(Backups { running, outcome, last: record.last.as_ref().map(Backup::from), failure })
+    let (node, last) = (app.node_name(), record.last.as_ref().map(Backup::from));
+    Json(Backups { node, running, outcome, last, failure })
 }
 
 /// Get backup status

@@ -1,6 +1,9 @@
 //! Backups in a fleet, whose nodes must not undo each other's work.
 
-use serde_json::json;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde_json::{Value, json};
 use tallymesh_node::backup::{Order, record};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::{OrAuto, Period};
@@ -9,7 +12,7 @@ use tallymesh_protocol::time::MINUTE_MS;
 
 use super::back_up;
 use crate::http::admin::fleet::{fleet_with, stop, whole};
-use crate::http::harness::{ForwardClock, TestNode, in_time, pause};
+use crate::http::harness::{ForwardClock, TestNode, in_time, pause, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_or_a_second_backup_does_not_release_the_rows_that_another_node_holds() {
@@ -118,4 +121,27 @@ async fn a_schedule_that_the_node_on_duty_lacks_is_reported() {
     assert!(made["outcome"]["failure"].is_null(), "{made}");
     assert!(!misses_first_backup(&nodes[0]).await);
     stop(&mut nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_does_not_take_the_backup_of_another_node_for_its_own() {
+    let state = |node: &str, running: Value, outcome: Value| {
+        axum::Json(json!({"node": node, "running": running, "outcome": outcome}))
+    };
+    // A load balancer whose other node has made a backup with the same number earlier.
+    let asked = Arc::new(AtomicUsize::new(0));
+    let poll = move || async move {
+        match asked.fetch_add(1, Ordering::Relaxed) {
+            0 | 2 => state("n2", Value::Null, json!({"number": 1, "backup": {"id": "old"}})),
+            1 => state("n1", json!({"number": 1}), Value::Null),
+            _ => state("n1", Value::Null, json!({"number": 1, "failure": "the bucket is full"})),
+        }
+    };
+    let begin = move || async move { state("n1", json!({"number": 1}), Value::Null) };
+    let balancer = axum::Router::new().route("/v1/backups", axum::routing::get(poll).post(begin));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("its address"));
+    tokio::spawn(async move { axum::serve(listener, balancer).await });
+    let (code, said) = run_command(&["backup"], &url).await;
+    assert!(code == 1 && said.contains("the bucket is full"), "{said}");
 }
