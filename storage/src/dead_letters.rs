@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use tallymesh_protocol::tenant::Tenant;
 
 use queue::Queue;
@@ -44,7 +45,7 @@ pub struct DeadLetterStats {
 }
 
 /// Totals of one tenant.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantLetters {
     pub count: u64,
     pub bytes: u64,

@@ -31,6 +31,7 @@ use crate::detector::transfer::{TRANSFER_TIMEOUT, VOTERS_WITHOUT_RELEASE_MAX};
 use crate::messages::{self, Ask, GroupLeadership, Heartbeat, Proposed};
 use crate::meta::group::META;
 use crate::meta::{MetaCommand, REPLACED};
+use crate::services::dead_letters::LetterPage;
 
 /// A joining node gets an answer within this time, even if this node does not know the decision
 /// yet. The joining node would ignore a later answer.
@@ -292,6 +293,15 @@ impl Cluster {
             Ask::Audits => messages::to_bytes(services.audits.state()),
             Ask::Audit(order) => messages::to_bytes(services.audits.begin(order)),
             Ask::CancelAudit { run } => messages::to_bytes(services.audits.cancel(run)),
+            Ask::DeadLetters { tenant, asked } => services
+                .dead_letters(tenant, asked)
+                .await
+                .and_then(LetterPage::encode)
+                .map_err(failed),
+            Ask::AwaitSettings => {
+                self.await_settings_here().await;
+                messages::to_bytes(())
+            }
             Ask::Events { shard, asked } => {
                 messages::to_bytes(local.events(self, ShardId(shard), *asked, deadline).await)
             }

@@ -24,6 +24,7 @@ use tallymesh_storage::journeys::RawRowsQuery;
 use super::meta::MetaCommand;
 use super::services::Exports;
 use super::services::audits::AuditOrder;
+use super::services::dead_letters::LetterRequest;
 use super::services::room::{Capacity, Size};
 use super::services::store_access::StoreReport;
 use super::services::usage::IngestCounts;
@@ -149,6 +150,10 @@ pub enum Ask {
     Audit(AuditOrder),
     /// Cancels the running audit.
     CancelAudit { run: u64 },
+    /// Answered by a [`super::services::dead_letters::LetterPage`].
+    DeadLetters { tenant: Tenant, asked: LetterRequest },
+    /// Answered, without content, once the shards that the receiver leads have its settings.
+    AwaitSettings,
 }
 
 /// A Raft group as described by its leader.

@@ -1,8 +1,9 @@
 //! `NodeServices` holds the parts of a node that belong to no shard: the supervision tree, running
-//! queries, audits, cached profiles and the tenants' usage. Both local code and requests from other
-//! nodes use them.
+//! queries, audits, dead letters, cached profiles and the tenants' usage. Both local code and
+//! requests from other nodes use them.
 
 pub mod audits;
+pub mod dead_letters;
 pub mod profiles;
 pub mod queries;
 pub mod room;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tallymesh_replica::LocalShards;
 use tallymesh_replica::local::SHARDS;
 use tallymesh_storage::clock::Clock;
+use tallymesh_storage::dead_letters::DeadLetters;
 use tallymesh_supervision::{ActorState, ActorStatus, QueueDepth, Supervisor, Unit};
 use tokio::sync::{mpsc, oneshot};
 
@@ -54,6 +56,8 @@ pub struct NodeServices {
     pub usage: Usage,
     /// The mailbox of the actor that answers requests about tables, while it runs.
     tables: Mutex<Option<mpsc::Sender<TableRequest>>>,
+    /// `None` while the node starts.
+    letter_store: Mutex<Option<DeadLetters>>,
     /// True while the disk is nearly full.
     read_only: AtomicBool,
     exports: Mutex<Option<Exports>>,
@@ -69,6 +73,7 @@ impl NodeServices {
             profiles: ProfileCache::default(),
             usage: Usage::default(),
             tables: Mutex::default(),
+            letter_store: Mutex::default(),
             read_only: AtomicBool::new(false),
             exports: Mutex::default(),
         })

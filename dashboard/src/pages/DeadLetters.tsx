@@ -35,6 +35,7 @@ export function DeadLetters() {
   if (!list.data) return <Skeleton height="h-96" />;
   const first = list.data.pages[0];
   const letters = list.data.pages.flatMap((page) => page.data);
+  const unreached = [...new Set(list.data.pages.flatMap((page) => page.unreached ?? []))];
   const codes = counted(letters);
   // The chosen reason disappears once all its letters have been resent.
   const code = codes.some(([name]) => name === chosen) ? chosen : null;
@@ -72,7 +73,12 @@ export function DeadLetters() {
                 ? outcome(retry.data)
                 : ""}
         </p>
-        {letters.length === 0 ? (
+        {unreached.length > 0 ? (
+          <p className="mb-3 text-xs text-warn">
+            No answer from {unreached.join(", ")}: events that were rejected there are not shown.
+          </p>
+        ) : null}
+        {letters.length === 0 && unreached.length > 0 ? null : letters.length === 0 ? (
           <div className="flex flex-col items-center gap-2 py-10 text-center">
             <CheckCircle2 size={22} aria-hidden className="text-good" />
             <p className="font-medium">Nothing was rejected</p>
@@ -141,6 +147,7 @@ function outcome(retried: Retried): string {
     parts.push(`${count(retried.still_rejected, "was", "were")} rejected again`);
   if (retried.not_retryable)
     parts.push(`${count(retried.not_retryable, "is", "are")} cut and cannot be sent`);
+  if (retried.unreached) parts.push(`those of ${retried.unreached.join(" and ")} are left`);
   return parts.join(", ");
 }
 

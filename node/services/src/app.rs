@@ -124,6 +124,7 @@ impl App {
             services.clone(),
         );
         let SharedServices { dead_letters, tail, metrics, space, ids, schemas } = services;
+        router.services().serve_dead_letters(dead_letters.clone());
         let queries = QueryService::new(
             &config,
             machine.clock.clone(),

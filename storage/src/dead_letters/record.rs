@@ -61,7 +61,8 @@ struct Description {
 }
 
 impl NewLetter {
-    pub(super) fn encode(&self) -> Vec<u8> {
+    /// Encodes the record, for the store or another node.
+    pub fn encode(&self) -> Vec<u8> {
         let description = Description {
             arrived_ms: self.arrived_ms,
             request_id: self.request_id.clone(),
@@ -83,7 +84,7 @@ impl NewLetter {
     }
 
     /// Decodes a record. `None` if the bytes are not a record of this version.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         if header[0] != VERSION {
             return None;

@@ -19,6 +19,7 @@ export const deadLettersSchema = z.object({
   total: z.number(),
   bytes: z.number(),
   dropped: z.number(),
+  unreached: z.array(z.string()).optional(),
 });
 export type DeadLetters = z.infer<typeof deadLettersSchema>;
 export type DeadLetter = DeadLetters["data"][number];
@@ -29,6 +30,7 @@ export const retriedSchema = z.object({
   duplicates: z.number(),
   still_rejected: z.number(),
   not_retryable: z.number(),
+  unreached: z.array(z.string()).optional(),
 });
 export type Retried = z.infer<typeof retriedSchema>;
 

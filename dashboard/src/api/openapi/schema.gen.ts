@@ -1141,7 +1141,7 @@ export interface paths {
         };
         /**
          * List rejected events
-         * @description Returns rejected events with the reason, newest first.
+         * @description Returns the rejected events of all nodes with the reason, newest first.
          */
         get: operations["list_dead_letters"];
         put?: never;
@@ -2950,6 +2950,8 @@ export interface components {
         Backups: {
             failure: components["schemas"]["BackupFailure"] | null;
             last: components["schemas"]["Backup"] | null;
+            /** @description The node that answers. Behind a load balancer, it may not be the one that makes a backup. */
+            node: string;
             outcome: components["schemas"]["BackupOutcome"] | null;
             running: components["schemas"]["RunningBackup"] | null;
         };
@@ -3575,7 +3577,7 @@ export interface components {
              * @description When the event arrived.
              */
             arrived: string;
-            /** @description Id of the dead letter. */
+            /** @description Id of the dead letter. In a fleet it begins with the name of the node that keeps it. */
             id: string;
             /**
              * Format: int32
@@ -3610,6 +3612,8 @@ export interface components {
              * @description Total number of dead letters.
              */
             total: number;
+            /** @description Nodes that did not answer, so that their dead letters are missing. Omitted if none. */
+            unreached?: string[];
         };
         /** @description All defined metrics. */
         DefinitionSet: {
@@ -5983,6 +5987,8 @@ export interface components {
              * @description Number of events that were rejected again.
              */
             still_rejected: number;
+            /** @description Nodes that did not answer or failed, so that dead letters remain there. Omitted if none. */
+            unreached?: string[];
         };
         /** @description Which dead letters to retry. Defaults to all of them. */
         RetryRequest: {

@@ -202,7 +202,7 @@ schemas! {
             "description": "Ids of dead letters, as returned by `GET /v1/dead-letters`.",
             "items": {
                 "oneOf": [
-                    {"type": "string", "pattern": "^[0-9]{1,19}$"},
+                    {"type": "string", "pattern": "^(.+:)?[0-9]{1,19}$"},
                     {"type": "integer", "minimum": 0}
                 ]
             },

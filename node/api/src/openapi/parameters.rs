@@ -389,7 +389,10 @@ fn list() -> Vec<Parameter> {
             "cursor",
             "The `cursor` from the previous page, to fetch the next page.",
             false,
-            json!({"type": "string", "pattern": "^[0-9]{1,19}$"}),
+            json!({
+                "type": "string",
+                "pattern": "^[0-9a-f]{1,16}-[0-9]{1,19}([.][0-9a-f]{1,16}-[0-9]{1,19})*$"
+            }),
         ),
     ]
 }

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::Rejection;
 use tallymesh_protocol::time::rfc3339;
-use tallymesh_storage::StorageError;
-use tallymesh_storage::dead_letters::DeadLetter;
+use tallymesh_storage::dead_letters::NewLetter;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::caller::Caller;
+use crate::ingest::dead_letters::fleet;
 use crate::ingest::retry::{Retried, Selection};
 use crate::limits::{DEAD_LETTERS_PAGE_DEFAULT, DEAD_LETTERS_PAGE_MAX, RETRY_IDS_MAX};
 use crate::openapi::{ListParameters, RetryProblems, RetryRequest, StoredProblems};
@@ -43,13 +43,17 @@ struct Page {
     bytes: u64,
     /// Number of dead letters that were deleted to make room for newer ones.
     dropped: u64,
+    /// Nodes that did not answer, so that their dead letters are missing. Omitted if none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    unreached: Vec<String>,
 }
 
 /// A rejected event.
 #[derive(Serialize, ToSchema)]
 #[schema(as = DeadLetter)]
 struct Shown {
-    /// Id of the dead letter.
+    /// Id of the dead letter. In a fleet it begins with the name of the node that keeps it.
     id: String,
     /// When the event arrived.
     #[schema(format = DateTime)]
@@ -66,11 +70,10 @@ struct Shown {
     raw: String,
 }
 
-impl From<DeadLetter> for Shown {
-    fn from(dead: DeadLetter) -> Self {
-        let letter = dead.letter;
+impl From<(String, NewLetter)> for Shown {
+    fn from((id, letter): (String, NewLetter)) -> Self {
         Self {
-            id: dead.id.to_string(),
+            id,
             arrived: rfc3339(letter.arrived_ms),
             rejection: letter.rejection,
             request_id: letter.request_id,
@@ -83,7 +86,7 @@ impl From<DeadLetter> for Shown {
 
 /// List rejected events
 ///
-/// Returns rejected events with the reason, newest first.
+/// Returns the rejected events of all nodes with the reason, newest first.
 #[utoipa::path(
     get,
     path = "/v1/dead-letters",
@@ -114,36 +117,14 @@ async fn list(
             )?
         }
     };
-    let before = match once(&pairs, "cursor")? {
-        None => None,
-        Some(text) => Some(text.parse::<u64>().map_err(|_| {
-            Problem::new(
-                ErrorCode::BadParameter,
-                "`cursor` is not a value from an earlier response",
-            )
-            .field("cursor")
-        })?),
-    };
-    let store = app.dead_letters.clone();
-    // Read one more than requested, to find out whether there is another page.
-    let read =
-        move || Ok((store.list(&caller.tenant, before, limit + 1)?, store.totals(&caller.tenant)?));
-    let (mut letters, totals) = match tokio::task::spawn_blocking(read).await {
-        Ok(Ok(read)) => read,
-        Ok(Err::<_, StorageError>(e)) => {
-            return Err(Problem::new(ErrorCode::StorageFailed, e.to_string()).into());
-        }
-        Err(e) => return Err(Problem::new(ErrorCode::Internal, e.to_string()).into()),
-    };
-    let has_more = letters.len() > limit;
-    letters.truncate(limit);
-    let cursor = letters.last().filter(|_| has_more).map(|l| l.id.to_string());
+    let listed = fleet::list(&app.router, &caller.tenant, once(&pairs, "cursor")?, limit).await?;
     Ok(Json(Page {
-        data: letters.into_iter().map(Shown::from).collect(),
-        cursor,
-        total: totals.count,
-        bytes: totals.bytes,
-        dropped: totals.dropped,
+        data: listed.letters.into_iter().map(Shown::from).collect(),
+        cursor: listed.cursor,
+        total: listed.totals.count,
+        bytes: listed.totals.bytes,
+        dropped: listed.totals.dropped,
+        unreached: listed.unreached,
     }))
 }
 
@@ -155,7 +136,7 @@ struct RetryBody {
     event: Option<String>,
 }
 
-/// An id as text, as in lists, or as a number.
+/// An id as text, as in lists, or on a single node as a number.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum LetterId {
@@ -164,16 +145,10 @@ enum LetterId {
 }
 
 impl LetterId {
-    fn number(self) -> Result<u64, Problem> {
+    fn text(self) -> String {
         match self {
-            Self::Number(id) => Ok(id),
-            Self::Text(text) => text.parse().map_err(|_| {
-                Problem::new(
-                    ErrorCode::BadParameter,
-                    format!("`{text}` is not the id of a dead letter"),
-                )
-                .field("ids")
-            }),
+            Self::Number(id) => id.to_string(),
+            Self::Text(id) => id,
         }
     }
 }
@@ -226,9 +201,7 @@ async fn retry(
                 .limit(RETRY_IDS_MAX as u64)
                 .into());
         }
-        Some(ids) => {
-            Selection::Ids(ids.into_iter().map(LetterId::number).collect::<Result<_, _>>()?)
-        }
+        Some(ids) => Selection::Ids(ids.into_iter().map(LetterId::text).collect()),
     };
     Ok(Json(app.ingest.retry(&caller, selection).await?))
 }

@@ -9,7 +9,6 @@ use crate::output::{Format, OutputArgs, Table, grouped, print_json, print_text};
 /// How much of an event is shown in the table, in characters.
 const RAW_CHARS_MAX: usize = 60;
 
-/// List or retry rejected events.
 const EXAMPLES: &str = "\
 Examples:
   List rejected events and why they were rejected:
@@ -74,18 +73,26 @@ async fn list(args: LsArgs) -> Result<(), CliError> {
     query.extend(args.cursor.map(|cursor| ("cursor".to_owned(), cursor)));
     let page: Value = Client::new(&args.server)?.get_json("/v1/dead-letters", &query).await?;
     if args.output.format == Format::Json {
-        return print_json(&page);
+        return print_json(&page).and_then(|()| reached_all(&page));
     }
     let (table, cursor) = as_table(&page)?;
     if table.is_empty() {
-        eprintln!("No events were rejected.");
-        return Ok(());
+        return reached_all(&page).inspect(|()| eprintln!("No events were rejected."));
     }
     table.print(args.output.format)?;
     if let Some(cursor) = cursor {
         eprintln!("There are more: --cursor {cursor}");
     }
-    Ok(())
+    reached_all(&page)
+}
+
+fn reached_all(answer: &Value) -> Result<(), CliError> {
+    let Some(nodes) = answer["unreached"].as_array() else { return Ok(()) };
+    let names = Vec::from_iter(nodes.iter().filter_map(Value::as_str)).join(", ");
+    Err(CliError::Failed(format!(
+        "no answer from {names}, whose rejected events are left out: repeat this when all nodes \
+         are up and run this version"
+    )))
 }
 
 fn as_table(page: &Value) -> Result<(Table, Option<&str>), CliError> {
@@ -139,7 +146,8 @@ async fn retry(args: RetryArgs) -> Result<(), CliError> {
             table.print(Format::Csv)
         }
         _ => print_json(&outcome),
-    }
+    }?;
+    reached_all(&outcome)
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 //! A failing or slow store does not affect valid events. The response then says that the rejected
 //! ones were lost, an error is logged, and a metric counts them.
 
+pub mod fleet;
+
 use std::error::Error;
 
 use tallymesh_protocol::tenant::Tenant;
@@ -58,13 +60,6 @@ pub async fn store_rejected(
     );
     metrics.letters_lost.add(count as u64);
     LettersKept::Lost
-}
-
-pub async fn remove(store: &DeadLetters, tenant: Tenant, ids: Vec<u64>) -> Result<u64, String> {
-    if ids.is_empty() {
-        return Ok(0);
-    }
-    wait(|done| store.remove(tenant, ids, done)).await
 }
 
 type Done<T> = Box<dyn FnOnce(Result<T, StorageError>) + Send>;

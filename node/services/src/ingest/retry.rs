@@ -4,25 +4,28 @@
 //! An event keeps its own id or the one generated on arrival, and its arrival time if it has no
 //! timestamp. So a retry that is interrupted and repeated counts each event once.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
+use tallymesh_cluster::services::dead_letters::{LETTER_IDS_MAX, LetterRequest};
 use tallymesh_protocol::encode::{BatchEncoder, GeneratedIds};
-use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::event::parse::{parse_event, readable};
 use tallymesh_protocol::event::{Event, RejectCode, Rejection};
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_storage::StorageError;
 use tallymesh_storage::dead_letters::DeadLetter;
 use utoipa::ToSchema;
 
+use super::dead_letters::fleet::{Failure, Keeper};
 use super::rules::Rules;
-use super::{Ingest, acquire_permit, dead_letters, ensure_decided};
+use super::{Ingest, acquire_permit, ensure_decided};
 use crate::limits::{REJECTIONS_SHOWN_MAX, RETRY_PAGE};
 use crate::request::caller::{Caller, Scope};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Selection {
     All,
-    Ids(Vec<u64>),
+    Ids(Vec<String>),
     /// Events with this name.
     Event(String),
 }
@@ -42,6 +45,10 @@ pub struct Retried {
     pub not_retryable: u64,
     /// Why events were rejected again, for up to the first 1,000.
     pub rejected: Vec<RefusedAgain>,
+    /// Nodes that did not answer or failed, so that dead letters remain there. Omitted if none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub unreached: Vec<String>,
 }
 
 /// An event that was rejected again.
@@ -54,7 +61,7 @@ pub struct RefusedAgain {
 }
 
 impl Ingest {
-    /// Ingests the selected dead letters again.
+    /// Ingests the selected dead letters again, whichever node keeps them.
     ///
     /// # Errors
     /// The retry fails. Some events may already have been counted and removed; another retry
@@ -63,49 +70,55 @@ impl Ingest {
         caller.may(Scope::Ingest)?;
         let tenant = &caller.tenant;
         let mut done = Retried::default();
-        match &selection {
-            Selection::Ids(ids) => {
-                for ids in ids.chunks(RETRY_PAGE) {
-                    let (tenant_too, ids) = (tenant.clone(), ids.to_vec());
-                    let page = self.letters(move |store| store.get(&tenant_too, &ids)).await?;
-                    self.retry_page(tenant, page, true, &mut done).await?;
-                }
+        let keepers = Keeper::all(&self.shared.router);
+        let mut named = BTreeMap::<&Keeper, Vec<u64>>::new();
+        if let Selection::Ids(ids) = &selection {
+            for id in ids {
+                let (keeper, number) = Keeper::of_id(&keepers, id)?;
+                named.entry(keeper).or_default().push(number);
             }
-            Selection::All | Selection::Event(_) => {
-                let mut before = None;
-                loop {
-                    let tenant_too = tenant.clone();
-                    let page = self
-                        .letters(move |store| store.list(&tenant_too, before, RETRY_PAGE))
-                        .await?;
-                    let Some(oldest) = page.last() else { break };
-                    before = Some(oldest.id);
-                    let page = match &selection {
-                        Selection::Event(name) => {
-                            page.into_iter().filter(|dead| is_of(dead, name)).collect()
-                        }
-                        Selection::All | Selection::Ids(_) => page,
-                    };
-                    self.retry_page(tenant, page, false, &mut done).await?;
-                }
+        }
+        for keeper in &keepers {
+            let ids = named.remove(keeper).unwrap_or_default();
+            match self.retry_at(tenant, keeper, &selection, &ids, &mut done).await {
+                Ok(()) => {}
+                // One node must not keep the letters of the others from being retried.
+                Err(Failure::Unreached) => done.unreached.push(keeper.name.clone()),
+                Err(Failure::Here(problem)) => return Err(*problem),
             }
         }
         Ok(done)
     }
 
-    async fn letters(
+    /// Retries the letters of one node. `ids` are its part of [`Selection::Ids`].
+    async fn retry_at(
         &self,
-        read: impl FnOnce(
-            &tallymesh_storage::dead_letters::DeadLetters,
-        ) -> Result<Vec<DeadLetter>, StorageError>
-        + Send
-        + 'static,
-    ) -> Result<Vec<DeadLetter>, Problem> {
-        let store = self.shared.dead_letters.clone();
-        let read = tokio::task::spawn_blocking(move || read(&store))
-            .await
-            .map_err(|e| Problem::new(ErrorCode::Internal, e.to_string()))?;
-        read.map_err(|e| Problem::new(ErrorCode::StorageFailed, e.to_string()))
+        tenant: &Tenant,
+        keeper: &Keeper,
+        selection: &Selection,
+        ids: &[u64],
+        done: &mut Retried,
+    ) -> Result<(), Failure> {
+        let router = &self.shared.router;
+        if let Selection::Ids(_) = selection {
+            for ids in ids.chunks(LETTER_IDS_MAX) {
+                let page =
+                    keeper.ask(router, tenant, LetterRequest::Get { ids: ids.to_vec() }).await?;
+                self.retry_page(tenant, keeper, page.letters, true, done).await?;
+            }
+            return Ok(());
+        }
+        let mut before = None;
+        loop {
+            let asked = LetterRequest::List { before, limit: RETRY_PAGE };
+            let mut page = keeper.ask(router, tenant, asked).await?.letters;
+            let Some(oldest) = page.last() else { return Ok(()) };
+            before = Some(oldest.id);
+            if let Selection::Event(name) = selection {
+                page.retain(|dead| is_of(dead, name));
+            }
+            self.retry_page(tenant, keeper, page, false, done).await?;
+        }
     }
 
     /// Ingests one page of dead letters again. `are_named` is set if the caller selected these
@@ -113,10 +126,11 @@ impl Ingest {
     async fn retry_page(
         &self,
         tenant: &Tenant,
+        keeper: &Keeper,
         page: Vec<DeadLetter>,
         are_named: bool,
         done: &mut Retried,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Failure> {
         let shared = &self.shared;
         shared.space.admit()?;
         let bytes = page.iter().map(|l| l.letter.raw.len() + size_of::<DeadLetter>()).sum();
@@ -164,7 +178,7 @@ impl Ingest {
                 Err(rejection) => {
                     done.still_rejected += 1;
                     if done.rejected.len() < REJECTIONS_SHOWN_MAX {
-                        done.rejected.push(RefusedAgain { id: dead.id.to_string(), rejection });
+                        done.rejected.push(RefusedAgain { id: keeper.id(dead.id), rejection });
                     }
                 }
             }
@@ -172,10 +186,10 @@ impl Ingest {
         let appended = shared.append(ensure_decided(encoder.finish())?.parts, None).await?;
         done.accepted += appended.counted;
         done.duplicates += appended.duplicates;
-        dead_letters::remove(&shared.dead_letters, tenant.clone(), passed)
-            .await
-            .map(drop)
-            .map_err(|why| Problem::new(ErrorCode::StorageFailed, why))
+        if !passed.is_empty() {
+            keeper.ask(&shared.router, tenant, LetterRequest::Remove { ids: passed }).await?;
+        }
+        Ok(())
     }
 }
 

@@ -1,10 +1,14 @@
 //! Rejected events can be inspected and sent again.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
+use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
-use crate::http::harness::TestNode;
+use crate::http::admin::fleet::fleet_with;
+use crate::http::harness::{TestNode, run_command};
 
 fn in_two_hours(node: &TestNode) -> String {
     tallymesh_protocol::time::rfc3339(node.machine.clock.wall_ms() + 2 * 3_600_000)
@@ -136,4 +140,45 @@ async fn a_broken_store_never_costs_good_events() {
     assert_eq!(got.body["dead_letters"], "lost");
     assert_eq!(node.metric("tallymesh_dead_letters_not_stored_total").await, 1.0);
     assert_eq!(node.get("/v1/dead-letters").await.problem(), (503, "storage_failed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_lists_and_retries_the_rejected_events_of_all() {
+    let mut nodes = fleet_with(|_| Machine::this_one(), |_, _| {}).await;
+    // More than one request for ids takes.
+    const EACH: usize = 30;
+    for (at, node) in nodes.iter().enumerate() {
+        let event = json!({"event": format!("n{}", at + 1), "timestamp": in_two_hours(node)});
+        assert_eq!(node.post_json("/v1/events", &json!(vec![event; EACH])).await.counts().3, EACH);
+    }
+    // As through a load balancer.
+    let (mut ids, mut query) = (Vec::new(), "?limit=7".to_owned());
+    for node in nodes.iter().cycle() {
+        let page = letters(node, &query).await;
+        assert_eq!(page["total"], 3 * EACH, "{page}");
+        let data = page["data"].as_array().expect("a list");
+        ids.extend(data.iter().filter_map(|letter| letter["id"].as_str().map(str::to_owned)));
+        let Some(cursor) = page["cursor"].as_str() else { break };
+        query = format!("?limit=7&cursor={cursor}");
+    }
+    let newest_first =
+        (1..=3).rev().flat_map(|node| [format!("n{node}:")].into_iter().cycle().take(EACH));
+    assert!(ids.iter().zip(newest_first).all(|(id, node)| id.starts_with(&node)), "{ids:?}");
+    assert_eq!((ids.len(), BTreeSet::from_iter(&ids).len()), (3 * EACH, 3 * EACH));
+
+    nodes[0].set(json!({"ingest.future_tolerance": "3h"})).await;
+    let retry = "/v1/dead-letters/retry";
+    assert_eq!(nodes[0].post_json(retry, &json!({"ids": [1]})).await.problem().0, 422);
+    let of_third = json!({"ids": ids[..EACH]});
+    assert_eq!(nodes[0].post_json(retry, &of_third).await.body["accepted"], EACH);
+    let left = letters(&nodes[2], "").await;
+    assert!(left["total"] == 2 * EACH && !left["data"].to_string().contains("n3"), "{left}");
+
+    nodes[1].stop().await;
+    let (code, said) = run_command(&["dead-letters", "retry"], &nodes[2].url("")).await;
+    assert!(code == 1 && said.contains("from n2,"), "{said}");
+    let of_second = json!({"ids": [ids[EACH]]});
+    assert_eq!(nodes[0].post_json(retry, &of_second).await.body["unreached"], json!(["n2"]));
+    let left = letters(&nodes[0], "").await;
+    assert_eq!((&left["total"], &left["unreached"]), (&json!(0), &json!(["n2"])));
 }
