@@ -15,18 +15,13 @@ const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
 
 impl Cluster {
     /// Waits until this node has applied everything that the group's leader had committed at the
-    /// time of the call, so that later reads on this node see it.
-    async fn hear_from(&self, leader: u64, meta: &MetaGroup, deadline: Instant) {
+    /// time of the call, so that later reads on this node see it. Returns whether it has.
+    async fn hear_from(&self, leader: u64, meta: &MetaGroup, deadline: Instant) -> bool {
         let until = deadline.min(Instant::now() + REQUEST_TIMEOUT);
-        if let Some(index) = self.metadata_index_at(leader, until).await {
-            let left = until.saturating_duration_since(Instant::now());
-            // The command is committed even if this node does not learn of it in time.
-            let _ = meta
-                .raft()
-                .wait(Some(left))
-                .applied_index_at_least(Some(index), "what the leader decided")
-                .await;
-        }
+        let Some(index) = self.metadata_index_at(leader, until).await else { return false };
+        let (raft, left) = (meta.raft(), until.saturating_duration_since(Instant::now()));
+        let why = "what the leader decided";
+        raft.wait(Some(left)).applied_index_at_least(Some(index), why).await.is_ok()
     }
 
     /// Turns a refusal into success if the audit log shows that the command was committed. An
@@ -45,6 +40,18 @@ impl Cluster {
     /// # Errors
     /// Tells operators why the command was refused, or that its outcome is unknown.
     pub async fn propose(&self, command: MetaCommand, wait: Duration) -> Result<(), String> {
+        self.propose_and_hear(command, wait).await.map(drop)
+    }
+
+    /// Like [`Self::propose`], and returns whether this node has applied the command.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_and_hear(
+        &self,
+        command: MetaCommand,
+        wait: Duration,
+    ) -> Result<bool, String> {
         let deadline = Instant::now() + wait;
         let stopped = self.meta().and_then(MetaGroup::stopped);
         let mut last = stopped.unwrap_or_else(|| "the metadata group has no leader".to_owned());
@@ -55,30 +62,30 @@ impl Cluster {
                 return Err("this node belongs to no cluster yet".to_owned());
             };
             match hint.take().or_else(|| self.metadata_leader()) {
-                Some(leader) if leader == self.inner.me => match meta
-                    .propose(command.clone(), left)
-                    .await
-                {
-                    Ok(decided) => return decided.or_else(|reason| self.refused(&command, reason)),
-                    Err(ReplicatorError::NotLeader { leader }) => {
-                        hint = leader.filter(|leader| *leader != self.inner.me)
+                Some(leader) if leader == self.inner.me => {
+                    match meta.propose(command.clone(), left).await {
+                        Ok(decided) => {
+                            return decided
+                                .or_else(|reason| self.refused(&command, reason))
+                                .map(|()| true);
+                        }
+                        Err(ReplicatorError::NotLeader { leader }) => {
+                            hint = leader.filter(|leader| *leader != self.inner.me)
+                        }
+                        Err(error) => last = error.to_string(),
                     }
-                    Err(error) => last = error.to_string(),
-                },
+                }
                 Some(leader) => match self
                     .ask(leader, Ask::Propose(Box::new(command.clone())), left.min(REQUEST_TIMEOUT))
                     .await
                 {
                     Ok(answer) => match messages::from_bytes(&answer).map_err(|e| e.to_string())? {
-                        Proposed::Done => {
-                            self.hear_from(leader, meta, deadline).await;
-                            return Ok(());
-                        }
+                        Proposed::Done => return Ok(self.hear_from(leader, meta, deadline).await),
                         Proposed::Refused(reason) => {
                             // The caller will read the state again, and must then see the change
                             // that caused the refusal.
-                            self.hear_from(leader, meta, deadline).await;
-                            return self.refused(&command, reason);
+                            let has_heard = self.hear_from(leader, meta, deadline).await;
+                            return self.refused(&command, reason).map(|()| has_heard);
                         }
                         Proposed::NotLeader(other) => hint = other.filter(|other| *other != leader),
                         Proposed::Failed(reason) => last = reason,

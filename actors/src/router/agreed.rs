@@ -283,7 +283,8 @@ impl ShardRouter {
             let steps = cluster.set(by, change, dry_run).await?;
             if !dry_run {
                 self.has_heard(|state| state.settings_version > version).await;
-                Box::pin(cluster.await_metadata_everywhere()).await;
+                self.await_metadata_everywhere().await;
+                Box::pin(cluster.await_settings_everywhere()).await;
             }
             return Ok(steps);
         }
@@ -309,10 +310,15 @@ impl ShardRouter {
             self.inner.options.clock.wall_ms(),
         )?;
         self.decide(command).await?;
+        self.await_metadata_everywhere().await;
+        Ok(())
+    }
+
+    /// Waits briefly until all nodes know what this one knows, before a client is answered.
+    pub async fn await_metadata_everywhere(&self) {
         if let Some(cluster) = self.cluster() {
             Box::pin(cluster.await_metadata_everywhere()).await;
         }
-        Ok(())
     }
 
     /// Waits briefly until `is_there` is true for the metadata applied on this node. The next

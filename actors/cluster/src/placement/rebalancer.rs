@@ -140,6 +140,7 @@ impl PendingSettings {
         let led = replicas
             .iter()
             .filter(|(shard, _)| state.placement.get(usize::from(shard.0)).is_some())
+            // Without a majority, each attempt to pause a shard would hold up the rebalancer.
             .filter(|(shard, _)| !cluster.is_down(*shard));
         let led = led
             .map(|(shard, replica)| (*shard, replica.status()))

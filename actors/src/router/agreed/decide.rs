@@ -12,6 +12,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_replica::shard::Shard;
 
 use crate::router::ShardRouter;
 
@@ -66,7 +67,8 @@ impl ShardRouter {
         self.inner.meta.save();
         let _guard = self.inner.settings_lock.lock().await;
         let Some(wanted) = &self.settings_alone() else { return Ok(()) };
-        for shard in self.local().running() {
+        let works = |shard: &Arc<Shard>| self.local().why_stopped(shard.parts.id).is_none();
+        for shard in self.local().running().into_iter().filter(works) {
             if let Err(error) = shard.parts.apply_settings(wanted).await {
                 tracing::warn!(
                     shard = %shard.parts.id,
@@ -81,7 +83,7 @@ impl ShardRouter {
     /// Waits until this node has seen every change that the metadata group has committed.
     ///
     /// # Errors
-    /// As [`Self::decide`].
+    /// As [`Self::decide`], and if this node's copy stays behind.
     pub async fn catch_up(&self) -> Result<(), String> {
         // This changes nothing: it deletes a document that cannot exist.
         let nothing = DocumentChange {
@@ -93,7 +95,15 @@ impl ShardRouter {
             by: None,
             at_ms: self.clock().wall_ms(),
         };
-        self.decide(MetaCommand::Document(nothing)).await
+        let nothing = MetaCommand::Document(nothing);
+        let Some(cluster) = self.cluster() else { return self.decide(nothing).await };
+        // Twice, since the leader may stop right after it has decided.
+        for _ in 0..2 {
+            if cluster.propose_and_hear(nothing.clone(), DECIDE_TIME_MAX).await? {
+                return Ok(());
+            }
+        }
+        Err("this node does not receive the decisions of the others; use another one".to_owned())
     }
 
     /// Catches up before a client's change is planned. A node that was paused or cut off would

@@ -186,6 +186,7 @@ async fn metadata_group_gets_a_new_leader_when_the_leaders_replica_has_stopped()
     let version = router.definitions_of(&tenant).version();
     let defined = router.define(&Author::default(), &tenant, version, Vec::new()).await;
     assert_eq!(defined, Ok(()), "also when it is asked at the node that does not hear of it");
+    assert!(router.catch_up().await.is_err(), "it must not plan changes by its old copy");
     assert!(
         router.troubles()[0].contains("its state cannot be written"),
         "{:?}",
@@ -213,16 +214,23 @@ async fn change_is_visible_at_once_on_every_node() {
         .iter()
         .find(|(_, cluster, _)| !cluster.meta().is_some_and(|meta| meta.leads()))
         .expect("two follow");
+    until("all are ready", || nodes.iter().all(|node| node.0.is_ready())).await;
     for future_tolerance_ms in 1..=10 {
         let intake = Some(IntakeSettings { future_tolerance_ms, ..IntakeSettings::default() });
+        let shards = Some(ShardSettings { lateness_ms: future_tolerance_ms, ..settings() });
         router
             .change_settings(
                 &Author::default(),
-                SettingsChange { intake, ..SettingsChange::default() },
+                SettingsChange { intake, shards, ..SettingsChange::default() },
                 false,
             )
             .await
             .expect("set");
+        let has_them = |router: &ShardRouter| {
+            let parts = &router.local().shard(SHARD).expect("is open").parts;
+            parts.state.read().state.settings().lateness_ms == future_tolerance_ms
+        };
+        assert!(nodes.iter().any(|node| has_them(&node.0)), "the shard's leader applies them");
         everywhere(&|it| it.agreed().intake().future_tolerance_ms == future_tolerance_ms).await;
         let tenant = Tenant::default();
         let version = router.definitions_of(&tenant).version();

@@ -56,6 +56,7 @@ async fn change(
     let warnings = app.router.earlier_counts(&caller.tenant, &wanted.definitions).await;
     app.router.define(&caller.author(), &caller.tenant, wanted.version, wanted.definitions).await?;
     uncounted::survey_briefly(&app.router).await;
+    app.router.await_metadata_everywhere().await;
     Ok(Json(Definitions { warnings, ..current(app, caller) }))
 }
 

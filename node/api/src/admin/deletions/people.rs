@@ -170,6 +170,7 @@ async fn forget_all(app: &App, caller: &Caller, users: &[String]) -> Result<Dele
     let deletion = forget_here(app, caller, users).await?;
     if app.clickhouse.is_some() || fleet::has_exporter(&app.router) {
         queue_erasure(&app.router, &caller.tenant, app.ids.next(), users).await?;
+        app.router.await_metadata_everywhere().await;
     }
     Ok(deletion)
 }
