@@ -6,6 +6,8 @@
 //! `u64` (0 from older builds), the batch, and zeros to the next multiple of 16. The padding lets
 //! the receiver read batches in place.
 
+mod dead_letters;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;

@@ -3,16 +3,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::StorageError;
-use tallymesh_storage::dead_letters::{DeadLetter, DeadLetters, NewLetter, TenantLetters};
+use tallymesh_storage::dead_letters::{DeadLetter, DeadLetters, TenantLetters};
 use tokio::sync::oneshot;
 
 use super::NodeServices;
-use crate::Cluster;
-use crate::messages::{self, Ask};
 
 /// Maximum number of ids in [`LetterRequest::Get`]. That many of the largest letters fit into one
 /// message.
@@ -20,7 +17,7 @@ pub const LETTER_IDS_MAX: usize = 24;
 /// A list ends once its events have this many bytes.
 const LIST_BYTES_MAX: usize = 8 << 20;
 /// How long the store of any node may take to answer.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+pub(crate) const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A request about one tenant's letters on one node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -48,15 +45,6 @@ pub struct LetterPage {
     pub totals: TenantLetters,
 }
 
-/// The first line of an encoded page. The letters follow as they are stored.
-#[derive(Serialize, Deserialize)]
-struct Head {
-    /// Id and length in bytes.
-    letters: Vec<(u64, usize)>,
-    has_more: bool,
-    totals: TenantLetters,
-}
-
 impl LetterPage {
     fn list(
         store: &DeadLetters,
@@ -76,25 +64,6 @@ impl LetterPage {
         let has_more = count < letters.len();
         letters.truncate(count);
         Ok(Self { letters, has_more, totals: store.totals(tenant)? })
-    }
-
-    pub(crate) fn encode(self) -> Result<Bytes, String> {
-        let records: Vec<Vec<u8>> = self.letters.iter().map(|dead| dead.letter.encode()).collect();
-        let letters = self.letters.iter().zip(&records).map(|(dead, it)| (dead.id, it.len()));
-        let head =
-            Head { letters: letters.collect(), has_more: self.has_more, totals: self.totals };
-        let head = messages::to_bytes(head).map_err(|refusal| refusal.detail)?;
-        Ok([&head[..], b"\n", &records.concat()].concat().into())
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let end = bytes.iter().position(|byte| *byte == b'\n')?;
-        let Head { letters, has_more, totals } = messages::from_bytes(&bytes[..end]).ok()?;
-        let mut rest = &bytes[end + 1..];
-        let letters = letters.into_iter().map(|(id, length)| {
-            Some(DeadLetter { id, letter: NewLetter::decode(rest.split_off(..length)?)? })
-        });
-        Some(Self { letters: letters.collect::<Option<_>>()?, has_more, totals })
     }
 }
 
@@ -135,21 +104,5 @@ impl NodeServices {
             Ok(Err(_)) => Err("the dead-letter store ended without an answer".to_owned()),
             Err(_) => Err(format!("the dead-letter store did not answer in {ANSWER_TIME_MAX:?}")),
         }
-    }
-}
-
-impl Cluster {
-    /// Like [`NodeServices::dead_letters`], at another member.
-    ///
-    /// # Errors
-    /// Also if that member is down, or runs a build that does not know the request.
-    pub async fn dead_letters_at(
-        &self,
-        member: u64,
-        tenant: Tenant,
-        asked: LetterRequest,
-    ) -> Result<LetterPage, String> {
-        let answer = self.ask(member, Ask::DeadLetters { tenant, asked }, ANSWER_TIME_MAX).await?;
-        LetterPage::decode(&answer).ok_or_else(|| "its answer cannot be read".to_owned())
     }
 }
