@@ -106,4 +106,7 @@ pub async fn stop(app: &App) {
     for actor in STOPPED_BEFORE_SHARDS {
         app.router.supervisor().stop_actor(actor).await;
     }
+    if let Some(export) = &app.clickhouse {
+        export.save_last_deletions().await;
+    }
 }

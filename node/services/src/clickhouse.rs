@@ -6,6 +6,7 @@ mod compare;
 mod count;
 mod deletions;
 mod events;
+mod expiry;
 mod files;
 pub mod fleet;
 mod prepare;
@@ -34,6 +35,7 @@ use crate::node::metrics::{Counter, Exposition, Kind};
 use deletions::Deletions;
 pub use deletions::erasures::queue_erasure;
 use events::{EventsStatus, RepairStatus};
+use expiry::Unexported;
 
 /// How often to check for work.
 const TICK: Duration = Duration::from_millis(500);
@@ -85,6 +87,7 @@ pub struct Export {
     events: Counter,
     events_status: Mutex<EventsStatus>,
     exports_events: bool,
+    unexported: Unexported,
     /// For how long after their arrival lost events are sent again.
     repair_within_ms: i64,
     repaired_events: Counter,
@@ -127,6 +130,7 @@ impl Export {
             events: Counter::default(),
             events_status: Mutex::default(),
             exports_events: config.events,
+            unexported: Unexported::default(),
             repair_within_ms: config
                 .repair_events
                 .as_ms()
@@ -319,6 +323,8 @@ impl Export {
             .into_iter()
             .flatten()
             .chain(self.deletion_warnings())
+            .chain(self.retention_warning())
+            .chain(self.expired_warning())
             .collect()
     }
 
@@ -355,6 +361,7 @@ impl Export {
             && events.warning.is_none()
             && repair.warning.is_none()
             && self.schema_warning().is_none()
+            && self.retention_warning().is_none()
             && self.deletion_warnings().is_empty();
         out.single(
             "tallymesh_clickhouse_up",
@@ -436,6 +443,12 @@ impl Export {
             Counter,
             "Raw events written to ClickHouse.",
             self.events.get() as f64,
+        );
+        out.single(
+            "tallymesh_clickhouse_expired_events_total",
+            Counter,
+            "Raw events that expired before they could be exported to ClickHouse; an estimate.",
+            self.unexported.events.get() as f64,
         );
         out.single(
             "tallymesh_clickhouse_bytes_total",

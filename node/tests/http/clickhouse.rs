@@ -3,6 +3,8 @@
 #[cfg(feature = "lake")]
 mod deletions;
 #[cfg(feature = "lake")]
+mod expiry;
+#[cfg(feature = "lake")]
 mod fleet;
 #[cfg(feature = "lake")]
 mod history;

@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tallymesh_clickhouse::backoff::Backoff;
 use tallymesh_clickhouse::events::deletions::{DeletionLog, EventSet};
 use tallymesh_clickhouse::server::{Failure, Replicas};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::guards::TopFiles;
 
 use super::{Export, explain};
@@ -86,6 +87,24 @@ impl Export {
             self.repeat(deleting, "delete events", || self.delete_next_batch()),
             self.repeat(rechecking, "look for deleted events", || self.recheck()),
         );
+    }
+
+    /// Saves the deletions of the last moments, once the export has stopped. If the node stays down
+    /// for days, its shards forget them as soon as it is back.
+    pub(crate) async fn save_last_deletions(&self) {
+        let led = if self.exports_events { self.led() } else { Vec::new() };
+        for shard in (0..self.router.shards()).map(ShardId) {
+            // A node that stops has handed over its leadership.
+            let was_led = led.contains(&shard) || self.deletion_log().has_observed(shard);
+            if was_led
+                && let Some(deleted) = self.router.local().glance(shard, |it| it.taken().clone())
+            {
+                self.deletion_log().observe(shard, &deleted);
+            }
+        }
+        if let Err(error) = self.save_pending().await {
+            tracing::warn!(%error, "cannot save the deletions that wait for ClickHouse");
+        }
     }
 
     async fn save_pending(&self) -> Result<(), Failure> {

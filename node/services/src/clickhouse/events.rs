@@ -32,7 +32,7 @@ use tokio::time::{Instant, timeout_at};
 use super::read::look;
 use super::{Export, set_back};
 use crate::replay::forgotten::ForgottenPeople;
-use batch::{Batch, Choice, Source};
+use batch::{Batch, Choice, Reading, Source};
 pub(super) use repair::RepairStatus;
 
 /// Interval between inserts, which combine all shards. A round waits as long for history files.
@@ -127,7 +127,8 @@ impl Sender {
         let mut unreadable = self.cursors.values().flat_map(Cursor::failures);
         let warning = if let Some(why) = failure.map(|failure| failure.text).or(self.damage.clone())
         {
-            Some(format!("cannot export raw events to ClickHouse (retrying): {why}"))
+            let deadline = self.export.events_deadline();
+            Some(format!("cannot export raw events to ClickHouse (retrying{deadline}): {why}"))
         } else {
             unreadable.next().map(|why| {
                 let files = 1 + unreadable.count();
@@ -273,6 +274,9 @@ impl Sender {
             return Err(set_back(shard, &format!("ends at entry {applied_index}")));
         }
         let listed = Vec::from_iter(files.iter().map(|kept| &kept.file));
+        let expired =
+            cursor.count_expired(events.first(), &listed, events.gone_ms(), events.taken());
+        self.export.note_expired(shard, expired);
         let due = cursor.plan(events.first(), &listed, self.export.now_ms());
         let due_files = due.into_iter().map(|at| files[at].clone()).collect();
         Ok(Some(Pinned { applied_index, events: Arc::new(events), due_files }))
@@ -331,10 +335,17 @@ impl Sender {
     /// Inserts and empties a batch. Only then do the cursors advance.
     async fn insert(&mut self, replicas: &Replicas, batch: &mut Batch) -> Result<(), Failure> {
         let events = batch.numbers.len() as u64;
-        let sources = batch.take().insert(&self.export, replicas).await?;
+        let readings = batch.take().insert(&self.export, replicas).await?;
         self.export.events.add(events);
-        for (shard, source) in sources {
+        for Reading { shard, source, expired } in readings {
             let cursor = self.cursors.entry(shard).or_default();
+            let are_missed = match source {
+                Source::NewEvents { .. } => cursor.misses_new_events(),
+                Source::File(_) => cursor.misses_files(),
+            };
+            if are_missed {
+                self.export.note_expired(shard, expired);
+            }
             match source {
                 Source::NewEvents { end, complete_at } => cursor.events_sent(end, complete_at),
                 Source::File(name) => cursor.file_sent(name),

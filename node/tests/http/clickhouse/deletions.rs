@@ -176,6 +176,20 @@ async fn a_deletion_outlasts_an_outage_and_a_restart_without_help_from_the_shard
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_is_saved_when_the_node_stops_before_the_export_has_seen_it() {
+    // The export hangs in its first request.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", silent.local_addr().expect("bound"));
+    let mut node = TestNode::start_with(crowded).await;
+    node.restart_with(with_events(url)).await;
+    assert!(node.post_ndjson(events(0, 100)).await.is_ok());
+    delete_purchases(&node).await;
+    node.stop().await;
+    node.restart_with(|config| config.clickhouse.events = false).await;
+    assert_eq!(node.metric(PENDING_EVENTS).await, 20.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_cluster_deletes_nothing_until_it_takes_over() {
     let dir = tempfile::tempdir().expect("a directory");
     let clickhouse = TestServer::start(dir.path()).await;

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use tallymesh_protocol::history::HistoryFile;
+use tallymesh_protocol::replay::deleted::Numbers;
 
 use crate::backoff::Backoff;
 
@@ -36,27 +37,72 @@ struct Unreadable {
     why: String,
 }
 
+/// What is lost if a file expires before it is sent.
+#[derive(Debug)]
+struct Unsent {
+    arrived_ms: Option<i64>,
+    events: u64,
+}
+
 #[derive(Debug, Default)]
 pub struct Cursor {
     checkpoint: Checkpoint,
     /// Names of the files that were sent, and that the checkpoint does not cover yet.
     sent: BTreeSet<String>,
     unreadable: BTreeMap<String, Unreadable>,
-    files_left: usize,
+    /// The files that the last [`Self::plan`] found, and that have not been sent since.
+    unsent: BTreeMap<String, Unsent>,
+    /// Whether new events have been sent as they arrived. The first export begins with whatever the
+    /// shard still keeps, so what has expired before is no loss.
+    has_caught_up: bool,
 }
 
 impl Cursor {
     pub fn at(checkpoint: Checkpoint) -> Self {
-        Self { checkpoint, ..Self::default() }
+        Self { has_caught_up: checkpoint.next > 0, checkpoint, ..Self::default() }
     }
 
     pub fn checkpoint(&self) -> &Checkpoint {
         &self.checkpoint
     }
 
-    /// Number of files that were still to be sent at the last [`Self::plan`].
+    /// Number of files that are still to be sent.
     pub fn files_left(&self) -> usize {
-        self.files_left
+        self.unsent.len()
+    }
+
+    /// Whether new events that have expired are a loss.
+    pub fn misses_new_events(&self) -> bool {
+        self.has_caught_up
+    }
+
+    /// The same for events in the gap, unless that is the one of the first export.
+    pub fn misses_files(&self) -> bool {
+        self.has_caught_up && self.checkpoint.gap.start > 0
+    }
+
+    /// Estimates how many unsent events have left with whole files since the last [`Self::plan`],
+    /// whose arguments these are. Events that arrived before `gone_ms` have expired.
+    pub fn count_expired(
+        &self,
+        first: u64,
+        files: &[&HistoryFile],
+        gone_ms: i64,
+        deleted: &Numbers,
+    ) -> u64 {
+        if !self.has_caught_up {
+            return 0;
+        }
+        let next = self.checkpoint.next.min(first);
+        let moved = first - next - deleted.within(next, first);
+        // Older events expire first, so if any that were sent are left, all unsent ones are too.
+        let never_seen = moved.saturating_sub(files.iter().map(|file| file.events).sum());
+        let expired = self.unsent.iter().filter(|(name, unsent)| {
+            self.misses_files()
+                && unsent.arrived_ms < Some(gone_ms)
+                && files.iter().all(|file| file.name != **name)
+        });
+        never_seen + expired.map(|(_, unsent)| unsent.events).sum::<u64>()
     }
 
     /// Why files cannot be read, once for each.
@@ -82,11 +128,19 @@ impl Cursor {
         let Some(oldest) = left.first() else {
             let newest = files.iter().filter_map(|file| file.log_index()).max();
             let files_below = newest.map_or(0, |index| index + 1).max(*files_below);
-            *self = Self::at(Checkpoint { gap: *next..*next, next: *next, files_below });
+            let checkpoint = Checkpoint { gap: *next..*next, next: *next, files_below };
+            *self = Self { checkpoint, has_caught_up: self.has_caught_up, ..Self::default() };
             return Vec::new();
         };
         *files_below = files[*oldest].log_index().unwrap_or(*files_below);
-        self.files_left = left.len();
+        let is_sent = |file: &&&HistoryFile| file.log_index().is_some_and(|it| it < *files_below);
+        let sent_until_ms = files.iter().filter(is_sent).filter_map(|file| file.arrived_ms).max();
+        let unsent = |&HistoryFile { ref name, arrived_ms, events, .. }| {
+            // An older file is a rewrite of events that have been sent.
+            let events = if arrived_ms < sent_until_ms { 0 } else { events };
+            (name.clone(), Unsent { arrived_ms, events })
+        };
+        self.unsent = left.iter().map(|at| unsent(files[*at])).collect();
         // Files that were replaced or have expired are forgotten.
         self.sent = sent.iter().filter_map(|at| self.sent.take(name(at))).collect();
         self.unreadable =
@@ -103,6 +157,7 @@ impl Cursor {
     /// Records that ClickHouse has the new events below `end`. `complete_at` is a log index at
     /// which the shard had no later ones.
     pub fn events_sent(&mut self, end: u64, complete_at: Option<u64>) {
+        self.has_caught_up |= complete_at.is_some();
         let Checkpoint { gap, next, files_below } = &mut self.checkpoint;
         *next = end;
         if gap.is_empty() {
@@ -114,6 +169,7 @@ impl Cursor {
     /// Records that ClickHouse has the events of a file that are in the gap.
     pub fn file_sent(&mut self, name: String) {
         self.unreadable.remove(&name);
+        self.unsent.remove(&name);
         self.sent.insert(name);
     }
 

@@ -93,6 +93,11 @@ impl DeletionLog {
         }
     }
 
+    /// Whether a shard's list has been noted before.
+    pub fn has_observed(&self, shard: ShardId) -> bool {
+        self.seen.contains_key(&shard)
+    }
+
     /// The events that ClickHouse has yet to delete.
     pub fn pending(&self) -> &Arc<EventSet> {
         &self.pending

@@ -25,6 +25,14 @@ pub enum Source {
     File(String),
 }
 
+/// What was read from one [`Source`].
+pub struct Reading {
+    pub shard: ShardId,
+    pub source: Source,
+    /// Number of events that were due, but have expired.
+    pub expired: u64,
+}
+
 /// What to do with an event that has been read.
 pub enum Choice {
     Send,
@@ -40,7 +48,9 @@ pub struct Batch {
     pub numbers: Vec<u64>,
     /// The numbers of the events that were withheld, or are no longer kept.
     pub withheld: Vec<u64>,
-    sources: Vec<(ShardId, Source)>,
+    /// Number of events that were chosen, but have expired.
+    expired: u64,
+    readings: Vec<Reading>,
     spreads: Spreads,
     epoch: u32,
     /// They leave ClickHouse before the shards have deleted their events, and even if that fails.
@@ -53,7 +63,8 @@ impl Batch {
             bodies: BTreeMap::new(),
             numbers: Vec::new(),
             withheld: Vec::new(),
-            sources: Vec::new(),
+            expired: 0,
+            readings: Vec::new(),
             spreads,
             epoch,
             forgotten,
@@ -73,17 +84,22 @@ impl Batch {
         self.bodies.values().map(Vec::len).sum()
     }
 
+    /// Number of events that were read and not skipped.
+    fn read(&self) -> u64 {
+        (self.numbers.len() + self.withheld.len()) as u64
+    }
+
     /// Inserts the rows, and returns where they were read.
     pub async fn insert(
         self,
         export: &Export,
         replicas: &Replicas,
-    ) -> Result<Vec<(ShardId, Source)>, Failure> {
+    ) -> Result<Vec<Reading>, Failure> {
         for (place, body) in self.bodies {
             export.bytes.add(body.len() as u64);
             replicas.insert(place, EVENTS, Bytes::from(body)).await?;
         }
-        Ok(self.sources)
+        Ok(self.readings)
     }
 
     /// Adds the next new events. Returns whether there are more.
@@ -96,9 +112,17 @@ impl Batch {
         if events.first() == events.next {
             return Ok(false);
         }
+        let (first, read_before, expired_before) = (events.first(), self.read(), self.expired);
         let end = self.add_held_events(shard, events, |_, _| Choice::Send).await?;
         let complete_at = (end == events.next).then_some(applied_index);
-        self.sources.push((shard, Source::NewEvents { end, complete_at }));
+        // Batches that have expired as a whole are not read.
+        let due = end - first - events.taken().within(first, end);
+        let unread = due.saturating_sub(self.read() - read_before);
+        self.readings.push(Reading {
+            shard,
+            source: Source::NewEvents { end, complete_at },
+            expired: unread + self.expired - expired_before,
+        });
         Ok(complete_at.is_none())
     }
 
@@ -128,7 +152,7 @@ impl Batch {
         open: Arc<dyn OpenRaw>,
         choose: impl Fn(&str, &RawEvent<'_>) -> Choice + Send + 'static,
     ) -> Result<(), String> {
-        let (pinned, tenant) = (events.clone(), file.tenant.clone());
+        let (pinned, tenant, expired_before) = (events.clone(), file.tenant.clone(), self.expired);
         let read = self.add_all_or_none(move |rows| {
             open.read(i64::MIN..i64::MAX, &|_| true, &mut |raw| {
                 rows.add(shard, &pinned, &tenant, raw, choose(&tenant, raw));
@@ -136,7 +160,8 @@ impl Batch {
             })
         });
         read.await.ok_or_else(|| format!("{} cannot be decoded", file.name))?;
-        self.sources.push((shard, Source::File(file.name.clone())));
+        let (source, expired) = (Source::File(file.name.clone()), self.expired - expired_before);
+        self.readings.push(Reading { shard, source, expired });
         Ok(())
     }
 
@@ -151,6 +176,7 @@ impl Batch {
         let (outcome, rows) = task.await.ok()??;
         self.numbers.extend(rows.numbers);
         self.withheld.extend(rows.withheld);
+        self.expired += rows.expired;
         for (place, mut body) in rows.bodies {
             let held = self.bodies.entry(place).or_default();
             // The order does not matter, and a file may have hundreds of megabytes of rows.
@@ -172,9 +198,11 @@ impl Batch {
     ) {
         match choice {
             // A deletion does not find expired events, so they may be those of a forgotten person.
-            Choice::Send
-                if pinned.is_kept(tenant, raw)
-                    && !self.forgotten.have_sent(tenant, &raw.event, raw.received_ms) => {}
+            Choice::Send if !pinned.is_kept(tenant, raw) => {
+                self.expired += u64::from(!pinned.taken().has(raw.number));
+                return self.withheld.push(raw.number);
+            }
+            Choice::Send if !self.forgotten.have_sent(tenant, &raw.event, raw.received_ms) => {}
             Choice::Send | Choice::Withhold => return self.withheld.push(raw.number),
             Choice::Skip => return,
         }

@@ -126,6 +126,41 @@ fn an_unreadable_file_holds_up_nothing_and_is_tried_ever_less_often() {
     assert_eq!((world.cursor.failures().count(), &world.cursor.checkpoint().gap), (0, &(70..70)));
 }
 
+#[test]
+fn only_events_that_expire_before_they_are_sent_are_counted() {
+    let expired = |world: &World, gone_ms: i64, deleted: Vec<u64>| {
+        let all = Vec::from_iter(world.files.iter().map(|(file, _)| file));
+        world.cursor.count_expired(world.recent.start, &all, gone_ms, &Numbers::of(deleted))
+    };
+    let mut world = World::default();
+    world.arrive(10);
+    world.round(5, 0, |_| false);
+    assert!(!world.cursor.misses_new_events(), "the first export is not over");
+    world.full_round();
+    assert!(world.cursor.misses_new_events());
+    world.arrive(40);
+    (0..5).for_each(|_| world.leave(10));
+    for (files, lost) in [(10, 0), (8, 0), (6, 10)] {
+        world.files.truncate(files);
+        assert_eq!(expired(&world, 1, vec![]), lost, "with the newest {files} files");
+    }
+    assert_eq!(expired(&world, 1, vec![3, 11, 12]), 8, "deleted events are not missed");
+
+    // Two files are sent. They expire together with the next one.
+    world.round(0, 2, |_| false);
+    assert_eq!(expired(&world, 1, vec![]), 0, "nothing is counted twice");
+    world.files.retain(|(_, numbers)| numbers[0] > 30);
+    assert_eq!(expired(&world, 1, vec![]), 5);
+    assert_eq!(expired(&world, 0, vec![]), 0, "a file that has not expired was merged");
+
+    world.round(0, 2, |_| false);
+    world.files.iter_mut().for_each(|(file, _)| file.arrived_ms = Some(9));
+    world.add_files([vec![5]]);
+    world.round(0, 0, |_| false);
+    world.files.remove(0);
+    assert_eq!(expired(&world, 1, vec![]), 0, "an old file was rewritten, and has expired");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
     #[test]

@@ -1,0 +1,83 @@
+//! Data that expires before ClickHouse has it is reported.
+
+use tallymesh_node::boot::Machine;
+use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
+
+use super::history::{EVENTS, move_to_store, until_number, until_warning, with_events};
+use super::*;
+use crate::http::harness::ForwardClock;
+use crate::http::lake::crowded;
+
+const EXPIRED: &str = "tallymesh_clickhouse_expired_events_total";
+const SENT_BELOW: &str = "SELECT max(version) FROM analytics.tallymesh_events";
+
+async fn warnings(node: &TestNode) -> String {
+    node.get("/health").await.body["warnings"].to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_expire_while_clickhouse_is_away_are_counted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, crowded).await;
+    node.set(json!({"retention.raw": "1d"})).await;
+    let mut sent = 0;
+    let mut send = async |node: &TestNode, count: i64| {
+        assert!(node.post_ndjson(events(sent, sent + count)).await.is_ok());
+        sent += count;
+        sent.unsigned_abs()
+    };
+    let export = async |node: &mut TestNode, sent: u64| {
+        node.restart_with(with_events(clickhouse.url())).await;
+        until_number(&server, SENT_BELOW, sent).await;
+        node.metric(EXPIRED).await
+    };
+    let away = || with_events("http://127.0.0.1:1".to_owned());
+
+    send(&node, 100).await;
+    clock.advance(25 * HOUR_MS);
+    let all = send(&node, 10).await;
+    assert_eq!(export(&mut node, all).await, 0.0, "these expired before the export was set up");
+
+    // Events wait in memory, and then in history files.
+    for are_in_files in [false, true] {
+        node.restart_with(away()).await;
+        until_warning(&node, &["retrying until they expire, 1d after their arrival"]).await;
+        // Sent events are gone, so that the estimate is exact.
+        clock.advance(25 * HOUR_MS);
+        let mut all = 0;
+        for (count, wait_ms) in [(30, 25 * HOUR_MS), (10, HOUR_MS)] {
+            all = send(&node, count).await;
+            if are_in_files {
+                move_to_store(&mut node).await;
+            }
+            clock.advance(wait_ms);
+        }
+        assert_eq!(export(&mut node, all).await, 30.0, "in files: {are_in_files}");
+        assert!(warnings(&node).await.contains("ClickHouse lacks about 30 raw events"));
+    }
+    until_number(&server, EVENTS, 30).await;
+
+    clock.advance(DAY_MS);
+    assert!(!warnings(&node).await.contains("lacks about"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retention_that_is_too_short_for_the_export_is_a_warning() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let node = TestNode::start_with(with_events(clickhouse.url())).await;
+    node.set(json!({"retention.raw": "0s"})).await;
+    until_warning(&node, &["no raw events are exported", "`retention.raw`"]).await;
+    let all = |kept: &str| {
+        json!({"retention.raw": kept, "retention.minute": kept, "retention.hour": kept,
+            "retention.day": kept})
+    };
+    node.set(all("1d")).await;
+    until_warning(&node, &["lacks the last events of each day", "`retention.day`"]).await;
+    node.set(all("2d")).await;
+    node.until("tallymesh_clickhouse_up", |up| up == 1.0).await;
+}
