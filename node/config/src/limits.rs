@@ -196,6 +196,9 @@ pub const CHANNEL_ANSWER_BYTES_MAX: usize = 512;
 pub const CHANNEL_PAUSE: Duration = Duration::from_secs(1);
 pub const CHANNEL_PAUSE_MAX: Duration = Duration::from_secs(300);
 pub const CHANNEL_GIVE_UP_AFTER_MS: i64 = 6 * 60 * 60 * 1_000;
+/// No message is abandoned before attempts have failed for this long. After an outage all messages
+/// are old, and the network may not be back yet.
+pub const CHANNEL_TRY_TIME_MIN: Duration = Duration::from_secs(15 * 60);
 
 /// Dead letters on one page: the default, and the maximum.
 pub const DEAD_LETTERS_PAGE_DEFAULT: usize = 100;

@@ -521,3 +521,28 @@ async fn a_shutdown_does_not_wait_for_a_silent_channel_whose_message_is_sent_aga
     clock.advance(TAKEN_MS);
     assert_eq!(receiver.next(200).await["status"], "firing");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_from_before_a_long_outage_is_retried_for_a_while() {
+    let (clock, receiver) = (ForwardClock::new(), Receiver::new().await);
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let mut node = TestNode::start_on(machine, |config| {
+        config.alerts.every = Period::ms(50);
+        config.alerts.private_targets = true;
+    })
+    .await;
+    let channel = json!({"kind": "webhook", "url": receiver.url()});
+    assert!(node.put_json("/v1/channels/ops", &channel).await.is_ok());
+    save(&node, "disk", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+    let _unanswered = in_time("a message", receiver.0.accept()).await.expect("a connection");
+    node.stop().await;
+    clock.advance(7 * 60 * MINUTE_MS);
+    node.restart_with(|_| ()).await;
+    // Each attempt shows that the failure of the one before has been recorded.
+    for minutes in [0, 8, 0, 8] {
+        let next = in_time("another attempt", receiver.0.accept()).await.expect("a connection");
+        clock.advance(minutes * MINUTE_MS);
+        drop(next);
+    }
+    until_told(&node, "refused").await;
+}

@@ -3,11 +3,13 @@
 //! same id, by which most channels recognize the duplicate.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::alerts::{AlertsChange, CHANNELS, Intent};
 use tallymesh_protocol::alert::Message;
@@ -17,7 +19,9 @@ use tokio::time::Instant;
 
 use super::channel::{About, Channel, DeliveryError, Notifier};
 use crate::App;
-use crate::limits::{CHANNEL_GIVE_UP_AFTER_MS, CHANNEL_PAUSE, CHANNEL_PAUSE_MAX};
+use crate::limits::{
+    CHANNEL_GIVE_UP_AFTER_MS, CHANNEL_PAUSE, CHANNEL_PAUSE_MAX, CHANNEL_TRY_TIME_MIN,
+};
 
 /// How often to check for due messages.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -28,8 +32,28 @@ const LAST_MESSAGES_TIME_MAX: Duration = Duration::from_secs(2);
 /// so that a corrected channel is tried at once.
 type Backoffs = HashMap<(Tenant, String, u64), (Instant, Duration)>;
 
+/// This process, as a sender of messages.
+struct Sender {
+    /// Identifies it in its claims on messages.
+    id: u64,
+    /// The latest unbroken series of failed attempts, in monotonic time.
+    failing: Mutex<Option<Range<Duration>>>,
+}
+
+impl Sender {
+    /// Records a failed attempt, and decides whether it was the last one for its message.
+    fn gives_up(&self, app: &App, intent: &Intent) -> bool {
+        let (now, mut failing) = (app.monotonic(), self.failing.lock());
+        let goes_on = |series: &Range<Duration>| now <= series.end + 2 * CHANNEL_PAUSE_MAX;
+        let since = failing.take().filter(goes_on).map_or(now, |series| series.start);
+        *failing = Some(since..now);
+        app.now_ms() - intent.at_ms >= CHANNEL_GIVE_UP_AFTER_MS
+            && now >= since + CHANNEL_TRY_TIME_MIN
+    }
+}
+
 pub async fn run(app: Arc<App>, mut context: Context) {
-    let me = app.ids.next() as u64;
+    let me = &Sender { id: app.ids.next() as u64, failing: Mutex::default() };
     let mut changes = app.router.agreed_changes();
     let mut notifier: Option<Notifier> = None;
     let mut backoffs = Backoffs::new();
@@ -84,7 +108,7 @@ fn oldest_of_each_channel(outbox: &BTreeMap<String, Arc<Intent>>) -> Vec<(String
 async fn send(
     app: &App,
     notifier: &Notifier,
-    me: u64,
+    me: &Sender,
     waiting: Vec<(String, Arc<Intent>)>,
     backoffs: &mut Backoffs,
 ) {
@@ -130,13 +154,13 @@ async fn send(
 async fn send_one(
     app: &App,
     notifier: &Notifier,
-    me: u64,
+    me: &Sender,
     id: &str,
     intent: &Intent,
 ) -> Option<Option<Duration>> {
     let decide = |change: AlertsChange| app.router.decide(MetaCommand::Alerts(change));
     let take = |failed: Option<String>| {
-        decide(AlertsChange::Take { id: id.to_owned(), by: me, at_ms: app.now_ms(), failed })
+        decide(AlertsChange::Take { id: id.to_owned(), by: me.id, at_ms: app.now_ms(), failed })
     };
     if take(None).await.is_err() {
         // Another node is sending it, or the metadata group has no majority.
@@ -156,9 +180,7 @@ async fn send_one(
     let asked_ms = app.now_ms();
     let failure = match deliver(app, notifier, intent, is_in_doubt).await {
         Ok(()) => None,
-        Err(DeliveryError::Retryable { after, why })
-            if app.now_ms() - intent.at_ms < CHANNEL_GIVE_UP_AFTER_MS =>
-        {
+        Err(DeliveryError::Retryable { after, why }) if !me.gives_up(app, intent) => {
             tracing::info!(
                 tenant = %intent.tenant,
                 channel = intent.channel,
