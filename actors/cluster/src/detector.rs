@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tallymesh_peer::names::{NodeName, node_names};
 use tallymesh_peer::stall_clock::StallAwareClock;
@@ -237,13 +239,31 @@ impl Cluster {
     }
 }
 
-/// Asks every member for heartbeats.
+/// Asks every member for heartbeats. One that hangs does not delay those of the others, on which
+/// the lease on the metadata depends.
 pub async fn heartbeats(cluster: Cluster, mut context: Context) {
     let mut tick = tokio::time::interval(HEARTBEAT_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while context.wait(tick.tick()).await.is_some() {
-        let members = cluster.connected().into_iter().filter(|member| *member != cluster.inner.me);
-        join_all(members.map(|member| send_heartbeat(&cluster, member))).await;
+    let (cluster, mut requests, mut asked) = (&cluster, FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        let until_tick = async {
+            loop {
+                tokio::select! {
+                    // Answers that arrived while this node stood still count before it judges.
+                    biased;
+                    Some(member) = requests.next() => drop(asked.remove(&member)),
+                    _ = tick.tick() => return,
+                }
+            }
+        };
+        if context.wait(until_tick).await.is_none() {
+            return;
+        }
+        for member in cluster.connected() {
+            if member != cluster.inner.me && asked.insert(member) {
+                requests.push(send_heartbeat(cluster, member).map(move |()| member));
+            }
+        }
         // Also without any answer, since this node may be a majority by itself.
         cluster.renew_metadata_lease();
         cluster.note_outages();

@@ -5,6 +5,7 @@
 pub(super) mod metadata_lease;
 mod outages;
 pub(super) mod removal;
+mod shard_settings;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -14,10 +14,10 @@ use tallymesh_peer::{Lane, Rpc, RpcKind};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use crate::Cluster;
 use crate::detector::leaders::HEARTBEAT_VALID_FOR;
-use crate::messages::{self, Ask};
+use crate::messages;
 use crate::meta::group::META;
-use crate::{Cluster, REQUEST_TIMEOUT};
 
 /// How long requests are held back after the lease was lost. Then they go by the copy as it is,
 /// because shards can work without the metadata group.
@@ -25,8 +25,6 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(4);
 /// First and longest pause before a member is asked again whether it has applied a change.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(1);
 const ASK_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// How often shards are checked for new settings.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub struct MetadataLease {
@@ -76,9 +74,17 @@ impl Cluster {
         let (Some(deadline), Some(meta)) = (self.note_doubt(), self.meta()) else { return };
         let mut leases = self.inner.metadata_lease.lease.subscribe();
         let caught_up = async {
-            let index = leases.wait_for(|lease| self.now() < lease.until).await.ok()?.index;
-            let (raft, why) = (meta.raft(), "what other nodes have applied");
-            raft.wait(None).applied_index_at_least(Some(index), why).await.ok()
+            loop {
+                let index = leases.wait_for(|lease| self.now() < lease.until).await.ok()?.index;
+                let (wait, why) = (meta.raft().wait(None), "what other nodes have applied");
+                // The only node that has applied the entry may be gone. Then its report expires.
+                let lowered = async { leases.wait_for(|lease| lease.index < index).await.is_ok() };
+                tokio::select! {
+                    biased;
+                    applied = wait.applied_index_at_least(Some(index), why) => return applied.ok(),
+                    true = lowered => {}
+                }
+            }
         };
         if Instant::now() < deadline {
             let _ = timeout_at(deadline, caught_up).await;
@@ -140,34 +146,6 @@ impl Cluster {
         };
         let members: Vec<u64> = self.state().present().map(|(member, _)| member).collect();
         let _ = timeout_at(until, join_all(members.into_iter().map(has_applied))).await;
-    }
-
-    /// Waits briefly until the leaders of all shards have applied the settings, so that these hold
-    /// for the next events. The nodes must have them already.
-    pub async fn await_settings_everywhere(&self) {
-        let others = self.inner.leaders.heard_lately(self.now());
-        let theirs =
-            others.into_iter().map(|member| self.ask_for::<()>(member, Ask::AwaitSettings));
-        tokio::join!(self.await_settings_here(), join_all(theirs));
-    }
-
-    /// Only waits for the rebalancer. With a second proposer, older settings could follow newer.
-    pub(crate) async fn await_settings_here(&self) {
-        let is_behind = || {
-            let Some(mut wanted) = self.state().settings_for_shards() else { return false };
-            let mut led = self.replicas().into_iter().filter(|(_, it)| it.leadership().leads);
-            led.any(|(shard, replica)| {
-                let differs = replica.shared().try_read().map(|applied| {
-                    wanted.id_aging = applied.state.settings().id_aging;
-                    applied.state.settings().would_change(&wanted)
-                });
-                differs != Some(false) && !self.is_down(shard)
-            })
-        };
-        let until = Instant::now() + REQUEST_TIMEOUT;
-        while Instant::now() < until && is_behind() {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
     }
 
     /// Asks another member for the last entry of the metadata that it has applied.

@@ -326,8 +326,9 @@ impl Connection {
         let until = self.shared.app.monotonic() + KAFKA_RETRY_TIME_MAX;
         loop {
             let mut caller = self.caller();
-            if caller.is_err() && !self.shared.app.router.has_current_metadata() {
-                self.shared.app.auth.keyring.catch_up().await;
+            let keyring = self.shared.app.auth.keyring.clone();
+            if caller.as_ref().is_err_and(|why| keyring.may_be_outdated(why)) {
+                keyring.catch_up().await;
                 caller = self.caller();
             }
             let Err(Problem { code: ErrorCode::RateLimited, retry_after_ms, .. }) = &caller else {

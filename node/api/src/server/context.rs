@@ -152,7 +152,7 @@ where
         app.auth.keyring.catch_up().await;
     }
     let mut caller = authenticate(app, &request, access);
-    if is_ingest && caller.is_err() && !app.router.has_current_metadata() {
+    if is_ingest && caller.as_ref().is_err_and(|why| app.auth.keyring.may_be_outdated(why)) {
         app.auth.keyring.catch_up().await;
         caller = authenticate(app, &request, access);
     }

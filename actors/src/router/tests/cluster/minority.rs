@@ -250,6 +250,8 @@ async fn retry_beside_a_stopped_shard(has_peer_port: bool) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_majority_doubts_its_metadata_but_does_not_go_on_waiting() {
     let (router, _, _dir) = survivor().await;
+    until("it waits for a lease", || router.await_current_metadata().now_or_never().is_none())
+        .await;
     until("it has no lease, and no longer waits for one", || {
         router.await_current_metadata().now_or_never().is_some() && !router.has_current_metadata()
     })

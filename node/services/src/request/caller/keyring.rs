@@ -331,6 +331,12 @@ impl Keyring {
             .cloned()
     }
 
+    /// Whether [`Self::catch_up`] may lift a refusal. Rate limits are enforced at once, because
+    /// an overloaded node must not hold on to the requests that it sheds.
+    pub fn may_be_outdated(&self, refusal: &Problem) -> bool {
+        refusal.code != ErrorCode::RateLimited && !self.router.has_current_metadata()
+    }
+
     /// Waits briefly until this node has the cluster's current metadata, and applies its keys.
     pub async fn catch_up(&self) {
         self.router.await_current_metadata().await;
