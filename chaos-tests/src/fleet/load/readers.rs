@@ -26,12 +26,13 @@ enum Of {
     Writer(u16),
 }
 
-/// Queries random running nodes until the run ends.
+/// Queries one node until the run ends. With random nodes, all readers would soon wait at one that
+/// hangs, and the read gap would be as long as its pause.
 pub async fn run(load: Arc<Load>, reader: u64, writers: u16, every: Duration) {
     let mut random =
         StdRng::seed_from_u64(load.ledger.seed ^ (reader + 1).wrapping_mul(0xa076_1d64_78bd_642f));
+    let node = reader as usize % load.fleet.nodes.len();
     while load.pause(every.mul_f64(random.random_range(0.5..1.5))).await {
-        let node = random.random_range(0..load.fleet.nodes.len());
         if load.watch.is_down(node) {
             continue;
         }
