@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
+use tallymesh_protocol::hash::key_hash;
 use tokio::time::Instant;
 
-use super::{CliError, Client};
+use super::{CliError, Client, report};
 
 mod nodes;
 #[cfg(test)]
@@ -31,6 +32,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// sooner.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT_OF_SEVERAL: Duration = Duration::from_secs(10);
+/// Retries are reported once a batch has waited this long, and then at most this often.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+const REPORT_EVERY: Duration = Duration::from_secs(30);
 /// Maximum number of rejection reasons that are kept for the report.
 const REASONS_MAX: usize = 5;
 
@@ -103,6 +107,28 @@ impl Batch {
     /// The first and the last line in the batch, if its events are from a file.
     pub fn span(&self) -> Option<(u64, u64)> {
         Some((*self.lines.first()?, *self.lines.last()?))
+    }
+
+    /// Splits the batch in the middle. `None` if it has a single event.
+    fn halves(&self) -> Option<[Self; 2]> {
+        let ndjson =
+            if self.is_zstd { zstd::decode_all(&*self.body).ok()? } else { self.body.to_vec() };
+        let all = Vec::from_iter(ndjson.split_inclusive(|byte| *byte == b'\n'));
+        let middle = all.len() / 2;
+        let half = |range: std::ops::Range<usize>| {
+            let body = all[range.clone()].concat();
+            // The same lines in another place must get other ids.
+            let key = |key: &String| {
+                format!("part-{:032x}", key_hash(format!("{key} {range:?}").as_bytes()))
+            };
+            Self {
+                idempotency_key: self.idempotency_key.as_ref().map(key),
+                lines: self.lines.get(range.clone()).unwrap_or_default().to_vec(),
+                path: self.path,
+                ..Self::new(body, range.len() as u64)
+            }
+        };
+        (middle > 0).then(|| [half(0..middle), half(middle..all.len())])
     }
 }
 
@@ -189,11 +215,23 @@ pub struct Sender {
     started: Instant,
     retry_for: Duration,
     import_label: Option<String>,
+    /// When retries were last reported; `None` once a batch has got through again.
+    reported_at: Arc<Mutex<Option<Instant>>>,
 }
 
 enum Attempt {
     Done(IngestAnswer),
-    Retry { error: CliError, at_least: Duration },
+    Retry {
+        error: CliError,
+        at_least: Duration,
+    },
+    /// The node, or a proxy before it, takes only smaller requests.
+    TooLarge(CliError),
+}
+
+enum Sent {
+    Counted(Totals),
+    TooLarge(CliError),
 }
 
 impl Sender {
@@ -206,7 +244,8 @@ impl Sender {
     /// tried.
     pub fn for_nodes(clients: Arc<[Client]>, retry_for: Duration) -> Self {
         let rotation = Arc::new(Mutex::new(NodeRotation::new(clients.len())));
-        Self { clients, rotation, started: Instant::now(), retry_for, import_label: None }
+        let (started, reported_at) = (Instant::now(), Arc::default());
+        Self { clients, rotation, started, retry_for, import_label: None, reported_at }
     }
 
     /// Labels all events as part of an import.
@@ -215,18 +254,39 @@ impl Sender {
         Self { import_label, ..self }
     }
 
-    /// Sends a batch, and returns once its events are durable and counted.
+    /// Sends a batch, and returns once its events are durable and counted. One that is too large is
+    /// sent in parts.
     ///
     /// # Errors
     /// The node refused the batch as a whole, or no node accepted it within `retry_for`.
     pub async fn send(&self, batch: &Batch) -> Result<Totals, CliError> {
+        let (mut totals, mut parts) = (Totals::default(), vec![batch.clone()]);
+        while let Some(part) = parts.pop() {
+            match self.send_whole(&part).await? {
+                Sent::Counted(counted) => totals.add(counted),
+                Sent::TooLarge(error) => {
+                    parts.extend(part.halves().ok_or(error)?.into_iter().rev())
+                }
+            }
+        }
+        Ok(totals)
+    }
+
+    async fn send_whole(&self, batch: &Batch) -> Result<Sent, CliError> {
         let started = Instant::now();
         let mut retries = 0;
         let mut pause = PAUSE_MIN;
         loop {
             let node = self.rotation.lock().take(self.started.elapsed());
             let (error, at_least) = match self.attempt(&self.clients[node], batch).await? {
-                Attempt::Done(answer) => return Ok(totals(batch, answer, retries)),
+                Attempt::Done(answer) => {
+                    if started.elapsed() >= REPORT_AFTER && self.reported_at.lock().take().is_some()
+                    {
+                        report("The node takes events again");
+                    }
+                    return Ok(Sent::Counted(totals(batch, answer, retries)));
+                }
+                Attempt::TooLarge(error) => return Ok(Sent::TooLarge(error)),
                 Attempt::Retry { error, at_least } => (error, at_least),
             };
             let is_away = matches!(error, CliError::Unreachable { .. });
@@ -248,9 +308,21 @@ impl Sender {
             if started.elapsed() + wait > self.retry_for {
                 return Err(error);
             }
+            if started.elapsed() >= REPORT_AFTER {
+                self.report_retry(&error);
+            }
             tokio::time::sleep(wait).await;
             pause = (pause * 2).min(PAUSE_MAX);
             retries += 1;
+        }
+    }
+
+    fn report_retry(&self, error: &CliError) {
+        let mut reported_at = self.reported_at.lock();
+        if reported_at.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+            *reported_at = Some(Instant::now());
+            let error = error.to_string();
+            report(format_args!("Retrying: {}", error.lines().next().unwrap_or_default()));
         }
     }
 
@@ -303,6 +375,9 @@ impl Sender {
             .and_then(|v| v.to_str().ok()?.parse().ok())
             .map(Duration::from_secs);
         let error = client.refusal(response).await;
+        if status == StatusCode::PAYLOAD_TOO_LARGE {
+            return Ok(Attempt::TooLarge(error));
+        }
         if !is_retryable {
             return Err(error);
         }

@@ -205,6 +205,13 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
         return Err(error);
     }
     read?;
+    let by_text = counts.by_text.load(Ordering::Relaxed);
+    if let Some(field) = args.id_field.as_ref().filter(|_| by_text > 0) {
+        crate::client::report(format_args!(
+            "{} lines have no `{field}`, and are identified by their text",
+            grouped(&by_text.to_string())
+        ));
+    }
     let not_counted = totals.rejected
         + counts.too_long.load(Ordering::Relaxed)
         + counts.without_time.load(Ordering::Relaxed);

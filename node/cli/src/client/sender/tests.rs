@@ -128,3 +128,19 @@ async fn what_one_node_does_not_take_another_is_given_at_once() {
         assert_eq!(requests.load(Ordering::SeqCst), sent);
     }
 }
+
+#[tokio::test]
+async fn a_batch_that_a_proxy_finds_too_large_is_sent_in_parts() {
+    let refusal = || (StatusCode::PAYLOAD_TOO_LARGE, [("server", "nginx")], "<html>".to_owned());
+    let reason = r#"{"index":1,"code":"wrong_type","detail":"odd"}"#;
+    let answers =
+        vec![refusal(), counted(StatusCode::OK, 0, ""), counted(StatusCode::OK, 0, reason)];
+    let (sender, requests) = node(answers).await;
+    let totals = sender.send(&batch().of_lines(vec![4, 6, 9])).await.expect("taken");
+    assert_eq!((totals.sent, requests.load(Ordering::SeqCst)), (3, 3));
+    assert_eq!(totals.reasons, ["line 9: wrong_type: odd"]);
+
+    let (sender, requests) = node(vec![refusal()]).await;
+    assert!(sender.send(&batch()).await.is_err_and(|error| error.to_string().contains("413")));
+    assert_eq!(requests.load(Ordering::SeqCst), 2, "a single event cannot be split");
+}

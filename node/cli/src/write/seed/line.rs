@@ -44,11 +44,13 @@ pub enum Prepared {
 pub struct Lines {
     fields: Fields,
     known: KnownLines,
+    /// Whether any line so far had the field that [`Fields::id`] names.
+    has_seen_id: bool,
 }
 
 impl Lines {
     pub fn new(fields: Fields) -> Self {
-        Self { fields, known: KnownLines::default() }
+        Self { fields, known: KnownLines::default(), has_seen_id: false }
     }
 
     /// How many lines so far had no id.
@@ -60,7 +62,8 @@ impl Lines {
     /// in its file.
     ///
     /// # Errors
-    /// The time seems to be in a field that was not named, or there are too many lines without ids.
+    /// The time or the id seems to be in a field that was not named, or there are too many lines
+    /// without ids.
     pub fn make(
         &mut self,
         number: u64,
@@ -93,8 +96,18 @@ impl Lines {
                 None => return as_it_is(out),
             }
         }
-        if let Some(id) = self.fields.id.as_ref().and_then(|field| member(plain, field)) {
-            more.push_str(&format!(",\"event_id\":{id}"));
+        if let Some(field) = &self.fields.id {
+            if let Some(id) = member(plain, field) {
+                more.push_str(&format!(",\"event_id\":{id}"));
+                self.has_seen_id = true;
+            } else if !self.has_seen_id
+                && let Some(meant) = misnamed(plain, field)
+            {
+                // A second run with the right name would count every line again.
+                return Err(CliError::Usage(format!(
+                    "line {number} has no `{field}`: did you mean `--id-field {meant}`?"
+                )));
+            }
         }
         let with_more = if more.is_empty() {
             String::new()
@@ -141,6 +154,19 @@ fn member<'a>(object: &'a str, path: &str) -> Option<&'a str> {
         }
     };
     (found != "null" && found != "\"\"").then_some(found)
+}
+
+/// The path of another member whose name differs from `path` only by case, `_`, `-` or its place.
+fn misnamed(object: &str, path: &str) -> Option<String> {
+    let plain =
+        |path: &str| path.rsplit('.').next().unwrap_or(path).replace(['_', '-'], "").to_lowercase();
+    let names = |object: &str| {
+        Some(Vec::from_iter(serde_json::from_str::<Object<'_>>(object).ok()?.into_keys()))
+    };
+    let properties = member(object, "properties").and_then(names).into_iter().flatten();
+    let mut all =
+        names(object)?.into_iter().chain(properties.map(|name| format!("properties.{name}")));
+    all.find(|other| plain(other) == plain(path) && member(object, other).is_some())
 }
 
 /// Returns a time as JSON. If it has no UTC offset and `zone` is given, adds the offset of that
@@ -220,6 +246,20 @@ mod tests {
         };
         let ids = |file: &&[&str]| made(Fields::default(), file).iter().map(id).collect::<Vec<_>>();
         files.iter().flat_map(ids).collect::<BTreeSet<_>>().len()
+    }
+
+    #[test]
+    fn a_misnamed_id_field_is_refused_until_a_line_has_had_it() {
+        let mut lines = Lines::new(Fields { id: Some("order_id".to_owned()), ..Fields::default() });
+        let mut make = |members: &str| {
+            let line = format!(r#"{{"event":"a",{members}}}"#);
+            lines.make(1, line.as_bytes(), &mut Vec::new()).map_err(|error| error.to_string())
+        };
+        let nested = r#""properties":{"orderId":7}"#;
+        assert!(make(nested).is_err_and(|why| why.contains("--id-field properties.orderId")));
+        for members in [r#""user_id":"u""#, r#""order_id":null"#, r#""order_id":7"#, nested] {
+            assert_eq!(make(members), Ok(Prepared::Ready), "{members}");
+        }
     }
 
     #[test]
