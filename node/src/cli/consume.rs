@@ -4,9 +4,10 @@
 //! lost, however this process ends. Events that are read again are not counted twice, because each
 //! has an id; if it has none of its own, one is derived from its position in the topic.
 
+mod ends;
 mod source;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -19,9 +20,10 @@ use tallymesh_cli::client::sender::{Batch, Sender, Totals};
 use tallymesh_cli::client::{Client, ServerArgs};
 use tallymesh_cli::interrupted;
 use tallymesh_cli::output::progress::{Progress, Unit};
-use tallymesh_cli::output::{grouped, print_text};
+use tallymesh_cli::output::{grouped, print_line};
 use tokio::time::Instant;
 
+use self::ends::Ends;
 use self::source::{Source, open};
 use crate::kafka::event::{Origin, Position, append_line, is_of_interest};
 
@@ -30,7 +32,7 @@ const LINGER: Duration = Duration::from_millis(200);
 const BATCH_BYTES: usize = 4 << 20;
 /// Maximum wait for the node's last answer on shutdown.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Minimum time between two messages about temporary errors.
+/// Minimum time between two messages about temporary errors, or about rejected events.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
 /// Send events from Kafka topics to a node.
@@ -61,10 +63,11 @@ pub struct ConsumeArgs {
     /// Consumer group, which stores the committed offsets
     #[arg(long, value_name = "NAME", default_value = "tallymesh")]
     group: String,
-    /// Where a new consumer group starts: at the oldest events, or with new events only
+    /// Where the group starts in a --topic that it has never read: at the oldest events, or with
+    /// new events only
     #[arg(long, value_enum, default_value = "oldest")]
     from: Begin,
-    /// Exit at the end of the topic
+    /// Exit once all that the topic has now is read; with code 1 if events were rejected
     #[arg(long)]
     until_end: bool,
     /// A librdkafka setting, as with `kcat -X`, for example security.protocol=SASL_SSL; repeatable
@@ -100,16 +103,17 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
         .send()
         .await
         .map_err(|e| client.transport_error(&e))?;
-    // No limit on retries: the node may be down for hours, and the events are safe in Kafka
-    // meanwhile.
+    // No limit on retries: the node may be down for hours, and Kafka usually keeps the events for
+    // days.
     let sender = Sender::new(client, Duration::MAX);
-    let source = open(&args).await?;
+    let (source, ends) = open(&args).await?;
     let stopped = interrupted();
     tokio::pin!(stopped);
 
     let (mut progress, mut totals, mut skipped) =
         (Progress::new("Consuming", None, Unit::Events), Totals::default(), 0);
-    let mut reading = Reading::default();
+    let (mut reading, mut rejections) =
+        (Reading { ends, errors: Throttle::default() }, Throttle::default());
     let outcome = loop {
         let mut batch = NextBatch::default();
         tokio::select! {
@@ -135,22 +139,55 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
                 }
             };
             match sent {
-                Some(Ok(sent)) => totals.add(sent),
+                Some(Ok(sent)) => {
+                    // A service may run for months before it prints its report.
+                    if let Some(reason) = sent.reasons.first().filter(|_| rejections.allows()) {
+                        progress.say(&format!(
+                            "{} rejected (see `tallymesh dead-letters`), such as {reason}",
+                            grouped(&sent.rejected.to_string())
+                        ));
+                    }
+                    totals.add(sent);
+                }
                 Some(Err(error)) => break Err(error),
                 None => break Ok(()),
             }
         }
         keep(&source, &batch.read);
-        progress.update_with(totals.sent, totals.sent, &source.context().lag());
-        if is_stopped || (args.until_end && reading.is_at_end(&source)) {
+        let mut more = source.context().lag();
+        if totals.rejected > 0 {
+            more.push_str(&format!(", {} rejected", grouped(&totals.rejected.to_string())));
+        }
+        progress.update_with(totals.sent, totals.sent, &more);
+        if is_stopped || reading.is_at_end(&source) {
             break Ok(());
         }
     };
     let took = progress.finish();
+    let resets = source.context().resets();
     // Commits the last offsets and leaves the group.
     tokio::task::block_in_place(|| drop(source));
-    report(&totals, skipped, took)?;
-    outcome
+    report(&totals, skipped, resets, took)?;
+    outcome?;
+    if args.until_end && totals.rejected > 0 {
+        let rejected = grouped(&totals.rejected.to_string());
+        return Err(CliError::Failed(format!("{rejected} events were not counted")));
+    }
+    Ok(())
+}
+
+/// Lets one message through in [`TELL_EVERY`].
+#[derive(Default)]
+struct Throttle(Option<Instant>);
+
+impl Throttle {
+    fn allows(&mut self) -> bool {
+        let is_due = self.0.is_none_or(|last| last.elapsed() >= TELL_EVERY);
+        if is_due {
+            self.0 = Some(Instant::now());
+        }
+        is_due
+    }
 }
 
 /// A batch that is being filled.
@@ -164,11 +201,10 @@ struct NextBatch {
     read: HashMap<(String, i32), i64>,
 }
 
-#[derive(Default)]
 struct Reading {
-    /// Partitions that have been read to their end.
-    at_end: HashSet<i32>,
-    reported_at: Option<Instant>,
+    /// Only with `--until-end`.
+    ends: Option<Ends>,
+    errors: Throttle,
 }
 
 impl Reading {
@@ -190,11 +226,15 @@ impl Reading {
             };
             match next {
                 Ok(message) => {
-                    self.at_end.remove(&message.partition());
+                    if let Some(ends) = &mut self.ends {
+                        ends.note_record(message.partition(), message.offset());
+                    }
                     batch.add(&message);
                 }
                 Err(KafkaError::PartitionEOF(partition)) => {
-                    self.at_end.insert(partition);
+                    if let Some(ends) = &mut self.ends {
+                        ends.note_end(partition);
+                    }
                 }
                 Err(error) => self.report_error(source, error)?,
             }
@@ -204,8 +244,10 @@ impl Reading {
     }
 
     fn is_at_end(&self, source: &Source) -> bool {
-        let assigned = source.assignment().map(|assigned| assigned.count()).unwrap_or_default();
-        assigned > 0 && self.at_end.len() >= assigned
+        self.ends.as_ref().is_some_and(|ends| {
+            let assigned = source.assignment().unwrap_or_default();
+            ends.are_reached(&Vec::from_iter(assigned.elements().iter().map(|it| it.partition())))
+        })
     }
 
     /// Returns an error only if it is permanent. Most errors are temporary, and librdkafka retries
@@ -223,8 +265,7 @@ impl Reading {
         if is_final {
             return Err(CliError::Failed(format!("Kafka refused the request: {why}")));
         }
-        if self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= TELL_EVERY) {
-            self.reported_at = Some(Instant::now());
+        if self.errors.allows() {
             tallymesh_cli::client::report(format_args!("Kafka: {why}; retrying"));
         }
         Ok(())
@@ -274,7 +315,7 @@ fn keep(source: &Source, read: &HashMap<(String, i32), i64>) {
     }
 }
 
-fn report(totals: &Totals, skipped: u64, took: Duration) -> Result<(), CliError> {
+fn report(totals: &Totals, skipped: u64, resets: u64, took: Duration) -> Result<(), CliError> {
     let number = |n: u64| grouped(&n.to_string());
     let mut text = format!(
         "{} events in {:.1} s: {} accepted, {} duplicates, {} rejected",
@@ -287,6 +328,9 @@ fn report(totals: &Totals, skipped: u64, took: Duration) -> Result<(), CliError>
     if skipped > 0 {
         text.push_str(&format!(", {} records without a value", number(skipped)));
     }
+    if resets > 0 {
+        text.push_str("\n  Records may be missing: Kafka had deleted some before they were read");
+    }
     if totals.beyond_horizon > 0 {
         text.push_str(&format!(
             "\n  {} are older than `dedup.horizon`: any that were read before may count twice",
@@ -296,5 +340,5 @@ fn report(totals: &Totals, skipped: u64, took: Duration) -> Result<(), CliError>
     for reason in &totals.reasons {
         text.push_str(&format!("\n  {reason}"));
     }
-    print_text(&text)
+    print_line(text)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,9 +13,11 @@ use rdkafka::error::KafkaError;
 use rdkafka::{ClientConfig, ClientContext};
 use serde::Deserialize;
 use tallymesh_cli::CliError;
+use tallymesh_cli::client::report;
 use tallymesh_cli::output::grouped;
 use tallymesh_protocol::error::nearest;
 
+use super::ends::{Ends, commit_ends_if_new};
 use super::{Begin, ConsumeArgs};
 
 pub type Source = StreamConsumer<Said>;
@@ -29,6 +31,8 @@ pub struct Said {
     lag: AtomicI64,
     /// The last log message from librdkafka, which is more informative than its error codes.
     last: Mutex<String>,
+    /// How often Kafka no longer had the records that were to be read next.
+    resets: AtomicU64,
 }
 
 impl Said {
@@ -39,6 +43,10 @@ impl Said {
         }
     }
 
+    pub fn resets(&self) -> u64 {
+        self.resets.load(Ordering::Relaxed)
+    }
+
     pub fn said(&self, error: &KafkaError) -> String {
         let last = self.last.lock();
         if last.is_empty() { error.to_string() } else { last.clone() }
@@ -46,10 +54,21 @@ impl Said {
 }
 
 impl ClientContext for Said {
-    fn log(&self, level: RDKafkaLogLevel, _: &str, message: &str) {
-        if level as i32 <= RDKafkaLogLevel::Warning as i32 {
-            // Strips the prefix with the name of librdkafka's thread.
-            message.rsplit("]: ").next().unwrap_or(message).clone_into(&mut self.last.lock());
+    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
+        // A log message is all that librdkafka tells of a reset.
+        let reset = message.split_once(": offset reset").filter(|_| facility == "OFFSET");
+        if let Some((partition, why)) = reset {
+            let partition = without_thread(partition);
+            if !why.contains("Offset out of range") {
+                return report(format_args!("Kafka: {partition}: offset reset{why}"));
+            }
+            self.resets.fetch_add(1, Ordering::Relaxed);
+            report(format_args!(
+                "Kafka no longer has the next records of {partition}: they have expired unread, or \
+                 the topic was replaced. Continuing with those that it has"
+            ));
+        } else {
+            without_thread(message).clone_into(&mut self.last.lock());
         }
     }
 
@@ -70,6 +89,11 @@ impl ClientContext for Said {
         });
         self.lag.store(lag.reduce(i64::saturating_add).unwrap_or(-1), Ordering::Relaxed);
     }
+}
+
+/// Strips the prefix with the name of librdkafka's thread.
+fn without_thread(message: &str) -> &str {
+    message.rsplit("]: ").next().unwrap_or(message)
 }
 
 #[derive(Deserialize)]
@@ -94,8 +118,8 @@ struct Partition {
 
 impl ConsumerContext for Said {}
 
-/// Connects to Kafka and checks that the topics exist.
-pub async fn open(args: &ConsumeArgs) -> Result<Source, CliError> {
+/// Connects to Kafka and checks that the topics exist. With `--until-end`, also returns the ends.
+pub async fn open(args: &ConsumeArgs) -> Result<(Source, Option<Ends>), CliError> {
     let usage = |error: KafkaError| {
         let said = error.to_string();
         let hint = if said.contains("not available at build time") {
@@ -110,14 +134,16 @@ pub async fn open(args: &ConsumeArgs) -> Result<Source, CliError> {
         .set("bootstrap.servers", &args.brokers)
         .set("group.id", &args.group)
         .set("client.id", "tallymesh")
-        .set("auto.offset.reset", if args.from == Begin::Oldest { "earliest" } else { "latest" })
+        // Also with `--from new`: see `ends`.
+        .set("auto.offset.reset", "earliest")
         // Offsets are stored explicitly, once the node has acknowledged the events.
         .set("enable.auto.offset.store", "false")
         .set("auto.commit.interval.ms", "1000")
         .set("enable.partition.eof", args.until_end.to_string())
         .set("statistics.interval.ms", "1000")
         // How much is fetched ahead, for all partitions together.
-        .set("queued.max.messages.kbytes", "65536");
+        .set("queued.max.messages.kbytes", "65536")
+        .set_log_level(RDKafkaLogLevel::Warning);
     let file = args.properties.as_deref().map(read).transpose()?.unwrap_or_default();
     for line in file
         .lines()
@@ -130,7 +156,12 @@ pub async fn open(args: &ConsumeArgs) -> Result<Source, CliError> {
             .ok_or_else(|| CliError::Usage("write Kafka settings as NAME=VALUE".to_owned()))?;
         config.set(name.trim(), value.trim());
     }
-    let context = Said { lag: AtomicI64::new(-1), last: Mutex::default() };
+    if !matches!(config.get("auto.offset.reset"), Some("earliest" | "smallest" | "beginning")) {
+        let why = "remove `auto.offset.reset`, which can lose records; `--from new` skips old ones";
+        return Err(CliError::Usage(why.to_owned()));
+    }
+    let context =
+        Said { lag: AtomicI64::new(-1), last: Mutex::default(), resets: AtomicU64::new(0) };
     let source: Source = config.create_with_context(context).map_err(usage)?;
     let metadata =
         match tokio::task::block_in_place(|| source.fetch_metadata(None, FIRST_ANSWER_MAX)) {
@@ -156,9 +187,16 @@ pub async fn open(args: &ConsumeArgs) -> Result<Source, CliError> {
             "Kafka has no topic `{topic}`, or this user may not read it{guess}"
         )));
     }
+    if args.from == Begin::New {
+        commit_ends_if_new(&source, &metadata, &args.topic).await?;
+    }
+    let mut ends = None;
+    if args.until_end {
+        ends = Some(Ends::of(&source, &metadata, &args.topic[0]).await?);
+    }
     let topics: Vec<&str> = args.topic.iter().map(String::as_str).collect();
     source.subscribe(&topics).map_err(usage)?;
-    Ok(source)
+    Ok((source, ends))
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
