@@ -291,7 +291,7 @@ impl Tables {
     }
 
     /// Reports tables that keep failing. Programs that read them by path get old numbers, and no
-    /// error.
+    /// error until replaced files are deleted. Sparing those would keep deleted events for as long.
     fn update_warning(&self) -> Option<String> {
         let all = self.known.lock();
         let mut failing = all.iter().filter(|(_, known)| known.keeps_failing());
