@@ -327,6 +327,13 @@ impl Backups {
         }
     }
 
+    /// Whether a URL is `backup.url`. The command line rewrites paths.
+    fn is_configured(&self, url: &str) -> bool {
+        let whole = |url| as_path(url).and_then(|path| std::path::absolute(path).ok());
+        url.trim_end_matches('/') == self.url().trim_end_matches('/')
+            || whole(url).is_some_and(|path| Some(path) == whole(self.url()))
+    }
+
     pub(crate) fn is_due(&self) -> bool {
         let every_ms = self.config.every.as_ms() as i64;
         if every_ms == 0
@@ -340,9 +347,10 @@ impl Backups {
         let (record, now_ms) =
             (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
         let lasts = |since_ms: i64, pause_ms| pause::lasts(since_ms + pause_ms, pause_ms, now_ms);
+        let is_recent = record.configured_ms().is_some_and(|made_ms| lasts(made_ms, every_ms));
         let has_rest =
             record.failure.is_some_and(|failure| lasts(failure.at_ms, RETRY_MS.min(every_ms)));
-        !has_rest && record.last.is_none_or(|last| !lasts(last.made_ms, every_ms))
+        !has_rest && !is_recent
     }
 
     /// Makes this the cluster's only running backup.
@@ -425,6 +433,7 @@ impl Backups {
             made_ms: began_ms,
             took_ms: clock.monotonic().saturating_sub(began).as_millis() as u64,
             place: place.name().to_owned(),
+            is_elsewhere: !self.is_configured(&order.url),
             node: self.node.clone(),
             events,
             bytes,

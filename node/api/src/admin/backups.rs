@@ -154,6 +154,7 @@ impl From<&Made> for Backup {
             missing_files,
             lacks_rows: lacks_journey_rows,
             warning: _,
+            is_elsewhere: _,
         } = made.clone();
         Self {
             id,

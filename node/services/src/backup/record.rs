@@ -35,6 +35,9 @@ pub struct Made {
     /// Whether it lacks journey rows that were damaged, and that nobody has given up.
     #[serde(default)]
     pub lacks_rows: bool,
+    /// Whether its place is another than `backup.url`. Then it does not replace a scheduled one.
+    #[serde(default)]
+    pub is_elsewhere: bool,
     /// Why old backups were not deleted afterwards, or what would delay a restore.
     #[serde(default, rename = "prune_warning")]
     pub warning: Option<String>,
@@ -69,6 +72,8 @@ pub struct Record {
     /// How many backups the last scheduled one was to keep. Older builds drop this when they write
     /// the record.
     pub keep: Option<u32>,
+    /// When the newest backup at `backup.url` before `last` started, in UTC milliseconds.
+    pub earlier_ms: Option<i64>,
 }
 
 impl Record {
@@ -85,6 +90,12 @@ impl Record {
 
     pub fn of(state: &MetaState) -> Self {
         Self::at(state).1
+    }
+
+    /// When the newest backup at `backup.url` started, in UTC milliseconds.
+    pub(super) fn configured_ms(&self) -> Option<i64> {
+        let last = self.last.as_ref().filter(|last| !last.is_elsewhere);
+        last.map(|last| last.made_ms).or(self.earlier_ms)
     }
 
     /// The backup that a reachable member other than `node` is making.
@@ -219,7 +230,12 @@ pub async fn end(
             return Ok(record);
         }
         Ok(match made {
-            Ok(made) => Record { last: Some(made.clone()), keep: record.keep, ..Record::default() },
+            Ok(made) => Record {
+                last: Some(made.clone()),
+                keep: record.keep,
+                earlier_ms: record.configured_ms(),
+                ..Record::default()
+            },
             Err(why) => Record {
                 running: None,
                 failure: Some(Failure { at_ms, why: why.to_owned() }),

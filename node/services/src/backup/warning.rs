@@ -28,7 +28,7 @@ impl Backups {
             return Some(format!("this node cannot use `backup.url`: {why}"));
         }
         let every_ms = self.config.every.as_ms() as i64;
-        let last_ms = record.last.as_ref().map(|last| last.made_ms);
+        let last_ms = record.configured_ms();
         let uptime = self.router.clock().monotonic().saturating_sub(self.started);
         if every_ms > 0 && last_ms.is_none() && record.running.is_none() && uptime > FIRST_WITHIN {
             return Some(format!("backups are scheduled, but none has been made: {SCHEDULE_HINT}"));

@@ -24,7 +24,7 @@ use super::vault::Vault;
 use super::writer::Progress;
 use super::{Backups, Order};
 use crate::config::Config;
-use crate::config::units::ByteSize;
+use crate::config::units::{ByteSize, Period};
 use crate::lake::History;
 use crate::node::machine::{Machine, node_options};
 
@@ -33,10 +33,15 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const ACTOR: &str = "backups";
 
 async fn start() -> (Arc<Backups>, TempDir) {
+    start_with(|_| {}).await
+}
+
+async fn start_with(change: impl FnOnce(&mut Config)) -> (Arc<Backups>, TempDir) {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut config, machine) = (Config::default(), Machine::this_one());
     config.node.data_dir = dir.path().display().to_string();
     (config.cluster.shards, config.dedup.memory) = (1, ByteSize::mib(16));
+    change(&mut config);
     let router = ShardRouter::start(node_options(&config, &machine)).await.expect("starts");
     until("journey rows", async || !is_held(&router).await).await;
     let history = History::open(&config, &router).expect("opens");
@@ -297,4 +302,26 @@ async fn a_backup_that_reuses_a_damaged_piece_warns_and_deletes_nothing() {
     assert!(warning.contains("is damaged"), "{warning}");
     assert_eq!(vault.backups().await.expect("lists").len(), 3);
     router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_to_another_place_does_not_stand_in_for_the_scheduled_one() {
+    let places = tempfile::tempdir().expect("a directory");
+    let place = |name: &str| places.path().join(name).display().to_string();
+    let (backups, _dir) = start_with(|config| {
+        (config.backup.url, config.backup.every) = (place("scheduled"), Period::days(1));
+    })
+    .await;
+    let has_ended =
+        |number: u64| backups.with_status(|_, last| last.map(|it| it.number)) >= Some(number);
+    begin(&backups, place("by-hand"));
+    until("the scheduled backup follows", async || has_ended(2)).await;
+    assert!(backups.record().last.is_some_and(|last| last.place.ends_with("scheduled")));
+
+    let again =
+        Order { url: place("by-hand"), keep: Some(0), dry_run: false, allow_missing: false };
+    backups.begin(again).expect("begins");
+    until("another one by hand", async || has_ended(3)).await;
+    assert!(!backups.is_due(), "the scheduled one is not forgotten");
+    backups.router.shutdown().await;
 }
