@@ -45,6 +45,9 @@ pub struct TableRequest {
 pub struct Exports {
     pub rollups: bool,
     pub events: bool,
+    /// `None` from older builds.
+    #[serde(default)]
+    pub minutes: Option<bool>,
 }
 
 /// The services of one node.

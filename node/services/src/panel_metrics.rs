@@ -120,7 +120,12 @@ impl PanelMetrics {
         }
         let mut definition = metric_for(asked, definitions)?;
         let alone = DefinitionSet::compile(0, vec![definition.clone()]);
-        let is_of_use = alone.is_ok_and(|alone| prepared.counted(&alone).is_some());
+        // With another retention than its events, queries would not use the metric, and it might
+        // keep values that an exception in `[retention]` is meant to delete.
+        let retention = agreed.retention_of(tenant, &definition.name);
+        let is_of_use = alone.ok().and_then(|alone| prepared.counted(&alone)).is_some_and(|of| {
+            of.events.iter().all(|event| agreed.retention_of(tenant, event) == retention)
+        });
         let key = (tenant.clone(), definition.name.clone());
         // A metric with more dimensions would have served this query as well. If somebody removed
         // such a metric, this one is not wanted either.

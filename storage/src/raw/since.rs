@@ -91,6 +91,13 @@ impl RawSince {
             || self.has_expired_early(tenant, raw))
     }
 
+    /// Whether an event has expired, although events of its name are kept for a while.
+    pub fn has_been_kept(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
+        let times = self.own.times.as_ref();
+        let is_wanted = times.is_none_or(|own| own.of(tenant, &raw.event.name).raw > 0);
+        is_wanted && (self.has_expired(raw) || self.has_expired_early(tenant, raw))
+    }
+
     /// Numbers of deleted events, which history files may still contain.
     pub fn taken(&self) -> &Arc<Numbers> {
         &self.taken

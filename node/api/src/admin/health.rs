@@ -210,6 +210,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(audit.map(|(told, _)| told))
         .chain(of_history(app))
         .chain(app.tables.warnings())
+        .chain(retention_of_unknown_tenant(app))
         .chain(app.router.journey_warnings())
         .chain(app.router.cluster().and_then(|cluster| cluster.damage_warning()))
         .chain(app.router.metadata_warning())
@@ -287,6 +288,18 @@ fn clock_is_off(app: &App) -> Option<String> {
 }
 
 /// Messages about history files that cannot be stored, and about data that was deleted too early.
+/// Reports an exception for a tenant that does not exist. If that is a typo, the real one's data
+/// expires sooner or later than intended.
+fn retention_of_unknown_tenant(app: &App) -> Option<String> {
+    let agreed = app.router.agreed();
+    let is_known = |name: &str| agreed.state().tenants.keys().any(|it| it.as_str() == name);
+    let name = agreed.own_retention()?.tenants.keys().find(|name| !is_known(name))?;
+    Some(format!(
+        "`retention.tenants` has an exception for `{name}`, but there is no such tenant: create \
+         it, or correct the setting"
+    ))
+}
+
 fn of_history(app: &App) -> Vec<String> {
     let status = app.router.local().history_status().unwrap_or_default();
     let stays = status.failure.map(|failure| {

@@ -12,7 +12,8 @@ use crate::config::ClickHouse;
 /// Tells the other nodes what this one exports.
 pub fn announce(router: &ShardRouter, config: &ClickHouse) {
     let rollups = !config.url.is_empty();
-    router.services().say_exports(Exports { rollups, events: rollups && config.events });
+    let (events, minutes) = (rollups && config.events, Some(rollups && config.minutes));
+    router.services().say_exports(Exports { rollups, events, minutes });
 }
 
 /// Whether any member of a fleet is known to export. False on a single node.
@@ -25,6 +26,7 @@ pub fn warnings(router: &ShardRouter) -> Vec<String> {
     let nodes = by_node(router);
     let rollups = nodes.values().any(|exports| exports.rollups);
     let events = nodes.values().any(|exports| exports.events);
+    let minutes = nodes.values().any(|exports| exports.minutes == Some(true));
     let mut warnings = Vec::new();
     for (name, exports) in nodes {
         if rollups && !exports.rollups {
@@ -35,6 +37,12 @@ pub fn warnings(router: &ShardRouter) -> Vec<String> {
         } else if events && !exports.events {
             warnings.push(format!(
                 "{name} lacks clickhouse.events: the events of the shards that it leads are not \
+                 exported; set it on all nodes or on none"
+            ));
+        }
+        if minutes && exports.rollups && exports.minutes == Some(false) {
+            warnings.push(format!(
+                "{name} lacks clickhouse.minutes: the minutes of the shards that it leads are not \
                  exported; set it on all nodes or on none"
             ));
         }

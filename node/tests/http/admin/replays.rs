@@ -357,6 +357,23 @@ async fn what_a_dashboard_shows_all_the_time_is_counted_and_nobody_need_know() {
     assert_eq!(node.get(question).await.body["receipt"]["sources"], json!(["raw"]));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_metric_is_defined_for_a_panel_whose_events_have_their_own_retention() {
+    let query = json!({"metric": "signup", "group_by": ["plan"]});
+    let growth =
+        json!({"title": "Growth", "panels": [{"id": "a", "kind": "query", "query": query}]});
+    for (exception, defined) in [("signup", 0), ("other", 1)] {
+        let node = TestNode::start().await;
+        node.set(json!({"retention.metrics": format!("{{ {exception} = {{ day = \"90d\" }} }}")}))
+            .await;
+        send(&node, 0..100).await;
+        assert!(node.put_json("/v1/dashboards/growth", &growth).await.is_ok());
+        PanelMetrics::default().run_once(node.node().app()).await;
+        let all = node.get("/v1/definitions").await.body;
+        assert_eq!(all["definitions"].as_array().map(Vec::len), Some(defined), "{exception}");
+    }
+}
+
 /// Sends ten events with a name and a plan, dated so many minutes ago.
 async fn ten(node: &TestNode, name: &str, plan: &str, minutes: i64) {
     let time_ms = node.node().app().now_ms() - minutes * MINUTE_MS;

@@ -277,3 +277,14 @@ async fn a_longer_retention_holds_from_the_change_on() {
         node.restart_with(|_| {}).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exception_for_an_unknown_tenant_is_a_warning() {
+    let node = TestNode::start().await;
+    for (tenant, is_warned) in [("defualt", true), ("default", false)] {
+        node.set(json!({"retention.tenants": format!("{{ {tenant} = {{ raw = \"1y\" }} }}")}))
+            .await;
+        let warnings = node.get("/health").await.body["warnings"].to_string();
+        assert_eq!(warnings.contains("no such tenant"), is_warned, "{warnings}");
+    }
+}

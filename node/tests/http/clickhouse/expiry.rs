@@ -81,3 +81,19 @@ async fn a_retention_that_is_too_short_for_the_export_is_a_warning() {
     node.set(all("2d")).await;
     node.until("tallymesh_clickhouse_up", |up| up == 1.0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_are_not_meant_to_be_kept_are_not_missed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let mut node = TestNode::start_with(crowded).await;
+    node.set(json!({"retention.raw": "0s", "retention.metrics": r#"{ buy = { raw = "9d" } }"#}))
+        .await;
+    node.restart_with(with_events(clickhouse.url())).await;
+    for sent in [100, 200] {
+        assert!(node.post_ndjson(events(sent - 100, sent)).await.is_ok());
+        until_number(&server, SENT_BELOW, sent.unsigned_abs()).await;
+    }
+    assert_eq!(node.metric(EXPIRED).await, 0.0);
+}

@@ -56,12 +56,20 @@ async fn a_node_without_clickhouse_is_reported_and_queues_erasures_while_others_
                 // Nothing listens here, so erasures keep waiting.
                 "http://127.0.0.1:1".clone_into(&mut config.clickhouse.url);
             }
-            config.clickhouse.events = at == 0;
+            (config.clickhouse.events, config.clickhouse.minutes) = (at == 0, at == 1);
         },
     )
     .await;
     for node in &nodes {
-        until_warned(node, &["n2 lacks clickhouse.events", "n3 lacks clickhouse.url"]).await;
+        until_warned(
+            node,
+            &[
+                "n1 lacks clickhouse.minutes",
+                "n2 lacks clickhouse.events",
+                "n3 lacks clickhouse.url",
+            ],
+        )
+        .await;
     }
     assert_eq!(forget(&nodes[2], "ada").await, 1);
     // The node may not lead a shard yet.
