@@ -211,6 +211,38 @@ describe("the stream of a tab", () => {
     ]);
   });
 
+  it("gets a shorter URL when a long one is refused, and the reader polls the rest", async () => {
+    let count = 1;
+    vi.stubGlobal("fetch", async () => Response.json(answer([at(1, count)])));
+    vi.stubGlobal(
+      "EventSource",
+      class extends FakeStream {
+        constructor(url: string) {
+          super(url);
+          streams.push(this);
+        }
+      },
+    );
+    const reader = new Reader({ url: "http://node" });
+    const seen: Record<string, unknown> = {};
+    const stops = ["a", "b"].map((name) =>
+      reader.watch({ metric: name.repeat(4_500) }, ({ data }) => {
+        seen[name] = data[0]?.values.count;
+      }),
+    );
+    await vi.advanceTimersByTimeAsync(1_000);
+    expect(last().queries).toHaveLength(2);
+    last().readyState = 2;
+    last().send("error");
+    count = 2;
+    await vi.advanceTimersByTimeAsync(11_000);
+    expect(last().queries).toHaveLength(1);
+    expect(seen).toEqual({ a: 1, b: 2 });
+    for (const stop of stops) stop();
+    await vi.advanceTimersByTimeAsync(1_000);
+    expect(vi.getTimerCount()).toBe(0);
+  });
+
   it("tries again later and later when it is refused", () => {
     const live = feed();
     live.watch("query?metric=a", () => {});

@@ -26,6 +26,8 @@ const SETTLE_MS = 100;
 export const LIVE_ROWS_MAX = 20_000;
 /** The node's maximum number of queries per stream; any more must be polled. */
 const CARRIED_MAX = 64;
+/** Proxies refuse a URL of more than 8 KiB. This many characters leave room for a key. */
+const SHORT_PATH_MAX = 7_000;
 /** A rejected stream is retried after this delay, which doubles up to the maximum. */
 const RETRY_MIN_MS = 5_000;
 const RETRY_MAX_MS = 60_000;
@@ -99,6 +101,8 @@ function parameterOf(path: string): [string, string] {
     : ["query", text.slice("query?".length)];
 }
 
+const streamPath = (paths: string[]) => `live?${new URLSearchParams(paths.map(parameterOf))}`;
+
 /** One stream for all watched queries, and the authority on whether an answer is live. */
 export class LiveFeed {
   readonly #open: (path: string) => Stream;
@@ -112,6 +116,11 @@ export class LiveFeed {
   #timer: ReturnType<typeof setTimeout> | undefined;
   #retryMs = RETRY_MIN_MS;
   #isPaused = false;
+  /** Whether a stream with a longer URL than ever before was rejected, perhaps for that. */
+  #needsShortPath = false;
+  /** Paths up to this length are not rejected for it. */
+  #pathMax = SHORT_PATH_MAX;
+  #leftOut = new Set<string>();
   #heardMs = 0;
   /** When each answer that is no longer live stopped being updated. */
   readonly #endedMs = new Map<string, number>();
@@ -161,6 +170,11 @@ export class LiveFeed {
     return path === undefined ? this.#live.size > 0 : this.#live.has(path);
   }
 
+  /** Whether the stream has no room for this query, so that it must be polled. */
+  isLeftOut(path: string): boolean {
+    return !this.#isPaused && this.#leftOut.has(path);
+  }
+
   /** Returns the current answer to this query, if it is live. */
   current(path: string): Answer | undefined {
     return this.#live.has(path) ? this.#answers.get(path) : undefined;
@@ -193,7 +207,10 @@ export class LiveFeed {
   }
 
   #reopen(): void {
-    const wanted = [...this.#watchers.keys()].sort().slice(0, CARRIED_MAX);
+    const all = [...this.#watchers.keys()].sort();
+    const wanted = all.slice(0, CARRIED_MAX);
+    while (this.#needsShortPath && streamPath(wanted).length > this.#pathMax) wanted.pop();
+    this.#leftOut = new Set(all.slice(wanted.length));
     if (this.#isPaused || wanted.length === 0) {
       this.#drop();
       return;
@@ -207,7 +224,7 @@ export class LiveFeed {
     this.#stream?.close();
     for (const path of [...this.#answers.keys()]) if (!wanted.includes(path)) this.#forget(path);
     this.#carried = wanted;
-    const stream = this.#open(`live?${new URLSearchParams(wanted.map(parameterOf))}`);
+    const stream = this.#open(streamPath(wanted));
     this.#stream = stream;
     const ifCurrent = (react: (event: MessageEvent) => void) => (event: MessageEvent) => {
       if (this.#stream === stream) react(event);
@@ -248,6 +265,7 @@ export class LiveFeed {
 
   /** After a reconnect the node may have nothing new to say: what was known still holds. */
   #opened(): void {
+    this.#pathMax = Math.max(this.#pathMax, streamPath(this.#carried).length);
     this.#retryMs = RETRY_MIN_MS;
     this.#heard();
     for (const path of this.#carried) if (this.#answers.has(path)) this.#live.add(path);
@@ -298,6 +316,8 @@ export class LiveFeed {
 
   #failed(stream: Stream): void {
     if (stream.readyState === CLOSED) {
+      // Browsers do not tell the status.
+      this.#needsShortPath ||= streamPath(this.#carried).length > this.#pathMax;
       this.#giveUp();
       return;
     }

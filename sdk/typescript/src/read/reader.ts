@@ -32,6 +32,8 @@ export interface ReaderOptions {
 /** The pause before retrying a failed query doubles from the minimum up to the maximum. */
 const AGAIN_MIN_MS = 2_000;
 const AGAIN_MAX_MS = 60_000;
+/** How often a watched query is asked again if the stream has no room for it. */
+const POLL_MS = 10_000;
 
 /** Whether the same query may succeed later. An unknown metric appears with its first event. */
 export const mayBeAnsweredLater = (error: unknown): boolean =>
@@ -148,6 +150,21 @@ export class Reader {
     const gone = new AbortController();
     let stop: (() => void) | undefined;
     let pauseMs = AGAIN_MIN_MS;
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    const poll = async () => {
+      let answer: Answer | undefined;
+      if (this.feed.isLeftOut(path)) {
+        try {
+          answer = await this.ask(question, { signal: gone.signal, isOld: true });
+        } catch (error) {
+          if (!mayBeAnsweredLater(error)) return onProblem(error);
+          if (error instanceof Problem && error.isLasting) onProblem(error);
+        }
+        if (gone.signal.aborted) return;
+      }
+      timer = setTimeout(poll, POLL_MS);
+      if (answer && !this.feed.isLive(path)) onAnswer(answer);
+    };
     // Only stream queries that were answered: one bad query would get the whole stream rejected.
     const begin = async () => {
       let answer: Answer;
@@ -166,6 +183,7 @@ export class Reader {
       }
       if (gone.signal.aborted) return;
       stop = this.feed.watch(path, onAnswer);
+      timer = setTimeout(poll, POLL_MS);
       // The stream may already have given other watchers a newer answer than the node's cached one,
       // and will not repeat it.
       onAnswer(this.feed.current(path) ?? answer);
@@ -173,6 +191,7 @@ export class Reader {
     void begin();
     return () => {
       gone.abort();
+      clearTimeout(timer);
       stop?.();
     };
   }
