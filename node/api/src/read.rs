@@ -21,6 +21,8 @@ use utoipa_axum::router::OpenApiRouter;
 use super::AppState;
 use super::problem::method_not_allowed;
 
+/// The header that has nginx pass on each part of a response at once.
+const UNBUFFERED: (HeaderName, &str) = (HeaderName::from_static("x-accel-buffering"), "no");
 /// How long browsers may cache the result of a preflight request.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(3_600);
 

@@ -8,9 +8,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{Certificate, Method, RequestBuilder, Response};
+use reqwest::{Certificate, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tokio::time::Instant;
 
 use tallymesh_config::Secret;
 
@@ -18,6 +19,11 @@ use tallymesh_config::Secret;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes read from an error response. The server may not be a Tallymesh node.
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
+/// How long [`Client::poll`] waits for a node that is away, and its pause between two attempts.
+const POLL_TIME_MAX: Duration = Duration::from_secs(60);
+const POLL_PAUSE: Duration = Duration::from_millis(500);
+/// Timeout of one such attempt.
+const POLL_ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// The node that a command talks to.
 #[derive(Clone, Debug, clap::Args)]
@@ -152,6 +158,13 @@ impl From<anyhow::Error> for CliError {
     }
 }
 
+/// Like [`report`], while a progress bar may be drawn: it takes the place of that line.
+pub fn report_over_bar(line: impl std::fmt::Display) {
+    use std::io::IsTerminal;
+    let clear = if std::io::stderr().is_terminal() { "\r\x1b[2K" } else { "" };
+    report(format_args!("{clear}{line}"));
+}
+
 /// Prints a line to stderr. Unlike `eprintln!`, it does not panic if that is closed.
 pub fn report(line: impl std::fmt::Display) {
     use std::io::Write;
@@ -282,6 +295,28 @@ impl Client {
         self.json(response).await
     }
 
+    /// GETs the state of work that goes on without this command, such as a backup. A restart of a
+    /// node or a proxy must not make that work look failed.
+    ///
+    /// # Errors
+    /// [`CliError::Unknown`] if no node has answered for a minute; else as [`Self::get_json`].
+    pub async fn poll<T: DeserializeOwned>(&self, path: &str, what: &str) -> Result<T, CliError> {
+        let until = Instant::now() + POLL_TIME_MAX;
+        loop {
+            let request = self.request(Method::GET, path).timeout(POLL_ANSWER_TIME_MAX);
+            match async { self.json(self.send(request).await?).await }.await {
+                Err(error) if error.is_retryable() && Instant::now() >= until => {
+                    return Err(CliError::Unknown(format!(
+                        "cannot follow the {what}, which may still be running (see `GET {path}`): \
+                         {error}"
+                    )));
+                }
+                Err(error) if error.is_retryable() => tokio::time::sleep(POLL_PAUSE).await,
+                answer => return answer,
+            }
+        }
+    }
+
     /// Parses the body of an answer as JSON.
     ///
     /// # Errors
@@ -323,11 +358,26 @@ impl Client {
         }
         match serde_json::from_slice::<Problem>(&body) {
             Ok(problem) => CliError::Refused(Box::new(problem)),
-            Err(_) => CliError::Failed(format!(
-                "{} answered {status}, but not like a Tallymesh node",
-                self.base
-            )),
+            Err(_) => match from_proxy(status) {
+                Some(detail) => CliError::Unreachable { url: self.base.clone(), detail },
+                None => CliError::Failed(format!(
+                    "{} answered {status}, but not like a Tallymesh node",
+                    self.base
+                )),
+            },
         }
+    }
+}
+
+/// Describes a status with which proxies stand in for a node that is away. Those from 520 on are
+/// Cloudflare's.
+fn from_proxy(status: StatusCode) -> Option<String> {
+    match status.as_u16() {
+        code @ (504 | 524) => Some(format!(
+            "a proxy stopped waiting for it ({code}); a change may still be carried out"
+        )),
+        code @ (500 | 502 | 503 | 520..=523) => Some(format!("a proxy answered {code}")),
+        _ => None,
     }
 }
 

@@ -109,7 +109,7 @@ pub fn reachable(url: &str) -> String {
 /// The node does not accept the events.
 pub async fn send_traffic(args: &DemoArgs, key: KeyArgs, url: &str) -> Result<(), CliError> {
     let client = Client::new(&ServerArgs::with(url, key))?;
-    let sender = Sender::new(client.clone(), RETRY_FOR);
+    let sender = Sender::new(client.clone(), RETRY_FOR).quiet();
     let now_ms = SystemClock::new().wall_ms();
     let mut incident = Incident::of(&args.data_dir(), now_ms)?;
     let recipe = Recipe { rate: args.rate, mails_lost_from_ms: incident.mails_lost_from_ms() };

@@ -18,8 +18,9 @@ use crate::backup::seal::Seal;
 use crate::backup::vault::{Listed, Vault, list};
 use crate::config::backup::{as_path, check_url};
 
-/// Maximum number of requests in a row that reach other nodes than the one that makes the backup.
-const ATTEMPTS_MAX: usize = 200;
+/// How long a load balancer may lead only to other nodes, and the pause before it is asked again.
+const OTHER_NODES_TIME_MAX: Duration = Duration::from_secs(60);
+const OTHER_NODES_PAUSE: Duration = Duration::from_millis(50);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -235,13 +236,15 @@ async fn make(args: MakeArgs) -> Result<(), CliError> {
 
 /// Asks until `node` answers. A load balancer also leads to others, which tell of other backups.
 async fn state_at(client: &Client, node: &Value) -> Result<Value, CliError> {
-    for _ in 0..ATTEMPTS_MAX {
-        let state: Value = client.get_json("/v1/backups", &[]).await?;
+    let until = tokio::time::Instant::now() + OTHER_NODES_TIME_MAX;
+    while tokio::time::Instant::now() < until {
+        let state: Value = client.poll("/v1/backups", "backup").await?;
         if state["node"] == *node {
             return Ok(state);
         }
+        tokio::time::sleep(OTHER_NODES_PAUSE).await;
     }
-    Err(CliError::Failed(format!(
+    Err(CliError::Unknown(format!(
         "the backup was begun on node {}, but only other nodes answer at this address: \
          `tallymesh backup list` shows whether it gets complete",
         node.as_str().unwrap_or("of an older version")

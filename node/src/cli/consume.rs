@@ -67,7 +67,8 @@ pub struct ConsumeArgs {
     /// new events only
     #[arg(long, value_enum, default_value = "oldest")]
     from: Begin,
-    /// Exit once all that the topic has now is read; with code 1 if events were rejected
+    /// Exit once all that the topic has now is read; with code 1 if events were rejected, or
+    /// if it is stopped before
     #[arg(long)]
     until_end: bool,
     /// A librdkafka setting, as with `kcat -X`, for example security.protocol=SASL_SSL; repeatable
@@ -114,6 +115,7 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
         (Progress::new("Consuming", None, Unit::Events), Totals::default(), 0);
     let (mut reading, mut rejections) =
         (Reading { ends, errors: Throttle::default() }, Throttle::default());
+    let mut is_at_end = false;
     let outcome = loop {
         let mut batch = NextBatch::default();
         tokio::select! {
@@ -159,7 +161,8 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
             more.push_str(&format!(", {} rejected", grouped(&totals.rejected.to_string())));
         }
         progress.update_with(totals.sent, totals.sent, &more);
-        if is_stopped || reading.is_at_end(&source) {
+        is_at_end = reading.is_at_end(&source);
+        if is_stopped || is_at_end {
             break Ok(());
         }
     };
@@ -169,6 +172,9 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
     tokio::task::block_in_place(|| drop(source));
     report(&totals, skipped, resets, took)?;
     outcome?;
+    if args.until_end && !is_at_end {
+        return Err(CliError::Failed("stopped before the end of the topic".to_owned()));
+    }
     if args.until_end && totals.rejected > 0 {
         let rejected = grouped(&totals.rejected.to_string());
         return Err(CliError::Failed(format!("{rejected} events were not counted")));

@@ -112,6 +112,8 @@ async fn from_new_reads_all_of_a_topic_that_matches_later() {
         kafka.create_topic(topic, 3, 1).expect("a topic");
         produce(&brokers, topic, events);
     };
+    let early = said(consume(&node, &brokers, &["--topic=^shop[.].*", "--from=new"])).await;
+    assert!(early.contains("nothing to skip yet"), "{early}");
     fill("shop.orders", 0..30);
     // The group has read these. The mock cluster would not notice that a real member has left.
     let mut config = ClientConfig::new();
@@ -122,8 +124,8 @@ async fn from_new_reads_all_of_a_topic_that_matches_later() {
     let earlier: BaseConsumer = config.create().expect("a consumer");
     earlier.commit(&read, CommitMode::Sync).expect("committed");
     fill("shop.returns", 30..37);
-    fill("blog.views", 37..44);
-    fill("blog.likes", 44..50);
+    fill("blog.views", 100..200);
+    fill("blog.likes", 200..300);
     let args = ["--topic=^shop[.].*", "--topic=blog.likes", "--topic=^blog[.].*", "--from=new"];
     let _running = consume(&node, &brokers, &args).spawn().expect("runs");
     node.until("tallymesh_events_total", |events| events >= 7.0).await;
@@ -152,7 +154,8 @@ async fn a_small_request_limit_is_no_obstacle_and_trouble_is_reported_while_it_l
     until_said("1 rejected (see `tallymesh dead-letters`)").await;
     let mut once = consume(&node, &brokers, &["--topic=orders", "--group=once", "--until-end"]);
     let output = in_time("its end", once.output()).await.expect("runs");
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let is_said = String::from_utf8_lossy(&output.stderr).contains("1 events were not counted");
+    assert!(output.status.code() == Some(1) && is_said, "{output:?}");
 
     node.stop().await;
     produce(&brokers, "orders", 101..102);

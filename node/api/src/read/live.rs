@@ -28,6 +28,7 @@ use tallymesh_supervision::Context;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::UNBUFFERED;
 use super::named;
 use crate::caller::Caller;
 use crate::life::Life;
@@ -41,8 +42,6 @@ use crate::request::{check_names, once, query_pairs};
 use crate::{App, AppState, HttpProblem};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// Tells proxies not to buffer the stream.
-const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(get_live)).routes(routes!(socket::get_socket))
@@ -249,8 +248,7 @@ async fn get_live(
         heartbeat: app.config.live.heartbeat.duration(),
         waiting: VecDeque::from([Bytes::from(first)]),
     };
-    let headers =
-        [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-store"), (ACCEL_BUFFERING, "no")];
+    let headers = [(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-store"), UNBUFFERED];
     Ok((headers, Body::from_stream(stream.into_stream())).into_response())
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::Uri;
+use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use futures::Stream;
 use tallymesh_actors::tail::{TAIL_FIELDS, Watched, Watcher};
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
@@ -18,6 +18,7 @@ use tallymesh_protocol::limits::FILTERS_MAX;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::UNBUFFERED;
 use crate::caller::{Caller, Scope};
 use crate::life::Life;
 use crate::limits::RETRY_AFTER_MS;
@@ -52,7 +53,7 @@ async fn tail(
     State(app): State<AppState>,
     caller: Caller,
     uri: Uri,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, HttpProblem> {
+) -> Result<impl IntoResponse, HttpProblem> {
     let filters = filters_of(&query_pairs(&uri)?)?;
     caller.may(Scope::Query)?;
     let watcher = app.tail.watch(caller.tenant.clone()).ok_or_else(|| {
@@ -68,10 +69,10 @@ async fn tail(
                 event = next(&mut watcher, &filters, &life) => event?,
                 () = caller.ended() => return None,
             };
-            Some((Ok(event), (watcher, filters, life, caller)))
+            Some((Ok::<_, Infallible>(event), (watcher, filters, life, caller)))
         },
     );
-    Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)))
+    Ok(([UNBUFFERED], Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))))
 }
 
 async fn next(watcher: &mut Watcher, filters: &[Filter], life: &Life) -> Option<Event> {

@@ -101,34 +101,19 @@ async fn wait(client: &Client, run: u64) -> Result<Value, CliError> {
     ) {
         bar.set_style(style.progress_chars("━━╌"));
     }
-    let mut failures = 0;
     loop {
-        match client.get_json::<Value>("/v1/audit", &[]).await {
-            Ok(audit) if audit["running"]["run"] == json!(run) => {
-                failures = 0;
-                bar.set_length(audit["running"]["copies"].as_u64().unwrap_or_default());
-                bar.set_position(audit["running"]["done"].as_u64().unwrap_or_default());
-            }
-            Ok(audit) => {
-                bar.finish_and_clear();
-                let is_it = audit["run"] == json!(run);
-                return if is_it {
-                    Ok(audit)
-                } else {
-                    Err(CliError::Unknown(
-                        "this audit was cancelled, or another one was started".to_owned(),
-                    ))
-                };
-            }
-            Err(error) if error.is_retryable() && failures < FAILURES_MAX => failures += 1,
-            Err(error) => return Err(error),
+        let audit: Value = client.poll("/v1/audit", "audit").await?;
+        if audit["running"]["run"] != json!(run) {
+            bar.finish_and_clear();
+            let why = "this audit was cancelled, or another one was started";
+            let is_it = audit["run"] == json!(run);
+            return if is_it { Ok(audit) } else { Err(CliError::Unknown(why.to_owned())) };
         }
+        bar.set_length(audit["running"]["copies"].as_u64().unwrap_or_default());
+        bar.set_position(audit["running"]["done"].as_u64().unwrap_or_default());
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
-
-/// Number of consecutive failed requests after which the node is considered unreachable.
-const FAILURES_MAX: u32 = 20;
 
 fn print(audit: &Value, format: Format) -> Result<(), CliError> {
     match format {

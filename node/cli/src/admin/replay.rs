@@ -66,7 +66,10 @@ pub async fn run(args: ReplayArgs) -> Result<(), CliError> {
         return Ok(());
     }
     if args.status {
-        return tell(&find(&client, metric).await?, args.output.format);
+        return tell(
+            &find(&client.get_json("/v1/replays", &[]).await?, metric)?,
+            args.output.format,
+        );
     }
     let body = json!({"metric": metric, "from": args.from, "to": args.to, "dry_run": args.dry_run});
     let begun: Value = client
@@ -101,8 +104,7 @@ pub async fn keep(
     Ok(())
 }
 
-async fn find(client: &Client, metric: &str) -> Result<Value, CliError> {
-    let all: Value = client.get_json("/v1/replays", &[]).await?;
+fn find(all: &Value, metric: &str) -> Result<Value, CliError> {
     let of = all["data"].as_array().into_iter().flatten().find(|replay| replay["metric"] == metric);
     of.cloned().ok_or_else(|| CliError::Failed(format!("there was no replay of {metric}")))
 }
@@ -113,7 +115,7 @@ async fn follow(client: &Client, mut replay: Value) -> Result<Value, CliError> {
         (Progress::new("reading events", replay["events"].as_u64(), Unit::Events), String::new());
     while replay["state"] == "running" {
         tokio::time::sleep(LOOK_EVERY).await;
-        replay = find(client, &metric).await?;
+        replay = find(&client.poll("/v1/replays", "replay").await?, &metric)?;
         let read = replay["read"].as_u64().unwrap_or_default();
         progress.update(read, read);
         report_waiting(&mut waits, &replay);

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use tallymesh_protocol::hash::key_hash;
 use tokio::time::Instant;
 
-use super::{CliError, Client, report};
+use super::{CliError, Client, report_over_bar};
 
 mod nodes;
 #[cfg(test)]
@@ -32,6 +32,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// sooner.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT_OF_SEVERAL: Duration = Duration::from_secs(10);
+/// A limit that a single event of this size exceeds is not one that stops all events. By default a
+/// node rejects larger ones as well.
+const OVERSIZED_BYTES: usize = 256 << 10;
+/// How much of such an event is shown.
+const SHOWN_BYTES: usize = 100;
 /// Retries are reported once a batch has waited this long, and then at most this often.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 const REPORT_EVERY: Duration = Duration::from_secs(30);
@@ -109,10 +114,13 @@ impl Batch {
         Some((*self.lines.first()?, *self.lines.last()?))
     }
 
+    fn ndjson(&self) -> Option<Vec<u8>> {
+        if self.is_zstd { zstd::decode_all(&*self.body).ok() } else { Some(self.body.to_vec()) }
+    }
+
     /// Splits the batch in the middle. `None` if it has a single event.
     fn halves(&self) -> Option<[Self; 2]> {
-        let ndjson =
-            if self.is_zstd { zstd::decode_all(&*self.body).ok()? } else { self.body.to_vec() };
+        let ndjson = self.ndjson()?;
         let all = Vec::from_iter(ndjson.split_inclusive(|byte| *byte == b'\n'));
         let middle = all.len() / 2;
         let half = |range: std::ops::Range<usize>| {
@@ -217,6 +225,7 @@ pub struct Sender {
     import_label: Option<String>,
     /// When retries were last reported; `None` once a batch has got through again.
     reported_at: Arc<Mutex<Option<Instant>>>,
+    is_quiet: bool,
 }
 
 enum Attempt {
@@ -245,7 +254,21 @@ impl Sender {
     pub fn for_nodes(clients: Arc<[Client]>, retry_for: Duration) -> Self {
         let rotation = Arc::new(Mutex::new(NodeRotation::new(clients.len())));
         let (started, reported_at) = (Instant::now(), Arc::default());
-        Self { clients, rotation, started, retry_for, import_label: None, reported_at }
+        Self {
+            clients,
+            rotation,
+            started,
+            retry_for,
+            import_label: None,
+            reported_at,
+            is_quiet: false,
+        }
+    }
+
+    /// Does not report retries, for callers that show the state of the nodes themselves.
+    #[must_use]
+    pub fn quiet(self) -> Self {
+        Self { is_quiet: true, ..self }
     }
 
     /// Labels all events as part of an import.
@@ -264,9 +287,11 @@ impl Sender {
         while let Some(part) = parts.pop() {
             match self.send_whole(&part).await? {
                 Sent::Counted(counted) => totals.add(counted),
-                Sent::TooLarge(error) => {
-                    parts.extend(part.halves().ok_or(error)?.into_iter().rev())
-                }
+                Sent::TooLarge(error) => match part.halves() {
+                    Some([first, second]) => parts.extend([second, first]),
+                    // Failing would stop every later run at the same event.
+                    None => totals.add(oversized(&part).ok_or(error)?),
+                },
             }
         }
         Ok(totals)
@@ -282,7 +307,7 @@ impl Sender {
                 Attempt::Done(answer) => {
                     if started.elapsed() >= REPORT_AFTER && self.reported_at.lock().take().is_some()
                     {
-                        report("The node takes events again");
+                        report_over_bar("The node takes events again");
                     }
                     return Ok(Sent::Counted(totals(batch, answer, retries)));
                 }
@@ -308,7 +333,7 @@ impl Sender {
             if started.elapsed() + wait > self.retry_for {
                 return Err(error);
             }
-            if started.elapsed() >= REPORT_AFTER {
+            if !self.is_quiet && started.elapsed() >= REPORT_AFTER {
                 self.report_retry(&error);
             }
             tokio::time::sleep(wait).await;
@@ -322,7 +347,7 @@ impl Sender {
         if reported_at.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
             *reported_at = Some(Instant::now());
             let error = error.to_string();
-            report(format_args!("Retrying: {}", error.lines().next().unwrap_or_default()));
+            report_over_bar(format_args!("Retrying: {}", error.lines().next().unwrap_or_default()));
         }
     }
 
@@ -378,7 +403,7 @@ impl Sender {
         if status == StatusCode::PAYLOAD_TOO_LARGE {
             return Ok(Attempt::TooLarge(error));
         }
-        if !is_retryable {
+        if !is_retryable && !matches!(error, CliError::Unreachable { .. }) {
             return Err(error);
         }
         let exact = match &error {
@@ -387,6 +412,19 @@ impl Sender {
         };
         Ok(Attempt::Retry { at_least: exact.or(after).unwrap_or_default().min(PAUSE_MAX), error })
     }
+}
+
+/// The outcome of a single event that is too large for a request. `None` if the limit is at fault.
+fn oversized(batch: &Batch) -> Option<Totals> {
+    let event = batch.ndjson().filter(|event| event.len() >= OVERSIZED_BYTES)?;
+    let start = String::from_utf8_lossy(&event[..SHOWN_BYTES]);
+    let rejected = Rejected {
+        index: 0,
+        code: "too_large".to_owned(),
+        field: None,
+        detail: format!("{} bytes, of which no dead letter is kept: {start:?}…", event.len()),
+    };
+    Some(totals(batch, IngestAnswer { rejected: vec![rejected], ..IngestAnswer::default() }, 0))
 }
 
 fn totals(batch: &Batch, answer: IngestAnswer, retries: u64) -> Totals {

@@ -100,7 +100,7 @@ pub async fn follow(
         - i64::try_from(failure.when.elapsed().as_millis()).unwrap_or(0);
     let since = jiff::Timestamp::from_millisecond(gone_ms).unwrap_or_default();
     let writes = async {
-        let sender = Sender::for_nodes(others.clone().into(), FOLLOW_TIME_MAX);
+        let sender = Sender::for_nodes(others.clone().into(), FOLLOW_TIME_MAX).quiet();
         sender.send(&known?).await.ok()?;
         Some(failure.when.elapsed())
     };

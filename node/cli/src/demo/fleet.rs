@@ -147,7 +147,7 @@ async fn show(args: &DemoArgs, nodes: &mut Nodes, screen: &mut Screen) -> Result
     let fleet = Fleet::of(nodes.plan(), &args.key)?;
     until_ready(&fleet, nodes, screen).await?;
     screen.clear();
-    let sender = Sender::for_nodes(fleet.clients.clone(), RETRY_FOR);
+    let sender = Sender::for_nodes(fleet.clients.clone(), RETRY_FOR).quiet();
     let now_ms = SystemClock::new().wall_ms();
     let mut incident = Incident::of(&nodes.plan().dir, now_ms)?;
     let recipe = Recipe { rate: args.rate, mails_lost_from_ms: incident.mails_lost_from_ms() };

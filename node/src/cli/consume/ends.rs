@@ -75,9 +75,15 @@ pub async fn commit_ends_if_new<C: ConsumerContext>(
         let pattern = topic.starts_with('^').then(|| Regex::new(topic)).transpose();
         let pattern = pattern.map_err(|error| CliError::Usage(format!("--topic: {error}")))?;
         let is_named = |name: &str| pattern.as_ref().map_or(name == topic, |it| it.is_match(name));
-        named.push(partitions_of(metadata, &is_named));
+        let partitions = partitions_of(metadata, &is_named);
+        // Without a committed offset, a later start would skip what has arrived until then.
+        if partitions.count() == 0 {
+            let why =
+                format!("--from new: `{topic}` has nothing to skip yet; leave the option out");
+            return Err(CliError::Usage(why));
+        }
+        named.push(partitions);
     }
-    named.retain(|partitions| partitions.count() > 0);
     // Each attempt looks again, because another member may be starting at the same time.
     let commit = || {
         let mut new = BTreeSet::new();

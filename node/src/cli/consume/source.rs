@@ -13,7 +13,7 @@ use rdkafka::error::KafkaError;
 use rdkafka::{ClientConfig, ClientContext};
 use serde::Deserialize;
 use tallymesh_cli::CliError;
-use tallymesh_cli::client::report;
+use tallymesh_cli::client::report_over_bar;
 use tallymesh_cli::output::grouped;
 use tallymesh_protocol::error::nearest;
 
@@ -60,10 +60,10 @@ impl ClientContext for Said {
         if let Some((partition, why)) = reset {
             let partition = without_thread(partition);
             if !why.contains("Offset out of range") {
-                return report(format_args!("Kafka: {partition}: offset reset{why}"));
+                return report_over_bar(format_args!("Kafka: {partition}: offset reset{why}"));
             }
             self.resets.fetch_add(1, Ordering::Relaxed);
-            report(format_args!(
+            report_over_bar(format_args!(
                 "Kafka no longer has the next records of {partition}: they have expired unread, or \
                  the topic was replaced. Continuing with those that it has"
             ));

@@ -32,6 +32,7 @@ async fn watch(node: &TestNode, filter: &str) -> Response {
         (response.status().as_u16(), response.headers()["content-type"].to_str().ok()),
         (200, Some("text/event-stream"))
     );
+    assert_eq!(response.headers()["x-accel-buffering"], "no", "nginx would hold events back");
     response
 }
 

@@ -18,6 +18,7 @@ use tallymesh_protocol::query::request::QueryParams;
 use super::{QUERIES_AT_ONCE, run_json};
 use crate::AppState;
 use crate::caller::Caller;
+use crate::read::UNBUFFERED;
 
 const MEDIA_TYPE: &str = "application/x-ndjson";
 
@@ -56,6 +57,9 @@ pub(super) fn answers(app: &AppState, caller: &Caller, queries: &[Value]) -> Res
         }
     };
     let lines = futures::stream::iter(params).map(one).buffer_unordered(QUERIES_AT_ONCE);
-    ([(CONTENT_TYPE, MEDIA_TYPE), (CACHE_CONTROL, "no-store")], Body::from_stream(lines))
+    (
+        [(CONTENT_TYPE, MEDIA_TYPE), (CACHE_CONTROL, "no-store"), UNBUFFERED],
+        Body::from_stream(lines),
+    )
         .into_response()
 }

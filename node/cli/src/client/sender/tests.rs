@@ -5,7 +5,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
-use axum::routing::post;
+use axum::routing::any;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 
 use super::*;
@@ -17,7 +17,7 @@ type Answer = (StatusCode, [(&'static str, &'static str); 1], String);
 async fn node(answers: Vec<Answer>) -> (Sender, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
     let seen = requests.clone();
-    let handler = move |headers: HeaderMap, body: Bytes| {
+    let handler = move |method: Method, headers: HeaderMap, body: Bytes| {
         let n = seen.fetch_add(1, Ordering::SeqCst);
         let answer = answers[n.min(answers.len() - 1)].clone();
         async move {
@@ -27,14 +27,14 @@ async fn node(answers: Vec<Answer>) -> (Sender, Arc<AtomicUsize>) {
             } else {
                 body.to_vec()
             };
-            assert!(text.starts_with(b"{\"event\""), "the body is NDJSON");
+            assert!(method == Method::GET || text.starts_with(b"{\"event\""), "the body is NDJSON");
             answer.into_response()
         }
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     tokio::spawn(async move {
-        axum::serve(listener, Router::new().route("/v1/events", post(handler))).await
+        axum::serve(listener, Router::new().route("/v1/events", any(handler))).await
     });
     (
         Sender::new(
@@ -143,4 +143,31 @@ async fn a_batch_that_a_proxy_finds_too_large_is_sent_in_parts() {
     let (sender, requests) = node(vec![refusal()]).await;
     assert!(sender.send(&batch()).await.is_err_and(|error| error.to_string().contains("413")));
     assert_eq!(requests.load(Ordering::SeqCst), 2, "a single event cannot be split");
+    let huge = Batch::new(format!("{{\"event\"{}", " ".repeat(300_000)).into(), 1);
+    let totals = sender.send(&huge).await.expect("only it is left out");
+    assert_eq!((totals.sent, totals.rejected), (1, 1));
+}
+
+#[test]
+fn halves_have_all_lines_in_order_and_keys_of_their_own() {
+    let lines = String::from_iter((0..2_001).map(|number| format!("{{\"n\":{number:04}}}\n")));
+    let whole = Batch::new(lines.clone().into(), 2_001).with_idempotency_key("key".to_owned());
+    let [first, second] = whole.halves().expect("several events");
+    assert!(whole.is_zstd && first.text() + &second.text() == lines);
+    assert_eq!((first.events, second.events), (1_000, 1_001));
+    assert!(first.idempotency_key.is_some() && first.idempotency_key != second.idempotency_key);
+}
+
+#[tokio::test]
+async fn a_proxy_that_stands_in_for_the_node_is_asked_again() {
+    let of_proxy = |code| {
+        (StatusCode::from_u16(code).expect("a status"), [("server", "proxy")], "<html>".to_owned())
+    };
+    let answers = vec![of_proxy(521), of_proxy(500), counted(StatusCode::OK, 2, "")];
+    let (sender, _) = node(answers.clone()).await;
+    assert_eq!(sender.send(&batch()).await.expect("counted in the end").retries, 2);
+    let (sender, _) = node(answers).await;
+    let state: serde_json::Value =
+        sender.clients[0].poll("/v1/events", "work").await.expect("told");
+    assert_eq!(state["count"], 2);
 }

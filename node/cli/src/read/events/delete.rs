@@ -220,7 +220,7 @@ async fn follow(client: &Client, begun: Value) -> Result<Value, CliError> {
         (begun.clone(), Progress::new("reading events", total, Unit::Events), String::new());
     while now["state"] == "running" {
         tokio::time::sleep(LOOK_EVERY).await;
-        let all: Value = client.get_json("/v1/events/deletions", &[]).await?;
+        let all: Value = client.poll("/v1/events/deletions", "deletion").await?;
         let found =
             all["data"].as_array().into_iter().flatten().find(|one| one["name"] == begun["name"]);
         now = found.cloned().ok_or_else(|| {

@@ -156,10 +156,12 @@ fn member<'a>(object: &'a str, path: &str) -> Option<&'a str> {
     (found != "null" && found != "\"\"").then_some(found)
 }
 
-/// The path of another member whose name differs from `path` only by case, `_`, `-` or its place.
+/// The path of another member that differs from `path` only by case, `_`, `-`, or by being a
+/// property. A looser guess could name a field that is not unique, which would lose events.
 fn misnamed(object: &str, path: &str) -> Option<String> {
-    let plain =
-        |path: &str| path.rsplit('.').next().unwrap_or(path).replace(['_', '-'], "").to_lowercase();
+    let plain = |path: &str| {
+        path.strip_prefix("properties.").unwrap_or(path).replace(['_', '-'], "").to_lowercase()
+    };
     let names = |object: &str| {
         Some(Vec::from_iter(serde_json::from_str::<Object<'_>>(object).ok()?.into_keys()))
     };
