@@ -54,8 +54,10 @@ impl FromStr for TableName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let named =
-            text.split_once('.').and_then(|(tenant, table)| Self::new(&Tenant::new(tenant), table));
+        let named = text
+            .split_once('.')
+            .filter(|(tenant, _)| Tenant::is_valid_name(tenant))
+            .and_then(|(tenant, table)| Self::new(&Tenant::new(tenant), table));
         let tables = TABLES.map(|(name, _)| name).join(", ");
         named.ok_or_else(|| {
             format!(

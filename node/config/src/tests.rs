@@ -129,6 +129,7 @@ fn impossible_values_are_refused_with_the_key_and_the_way_out() {
         ("retention.day=1y", "retention.hour", "retention.day"),
         ("lake.raw=1KiB", "lake.raw", "at least 1048576"),
         ("lake.tables=[\"default.hours\"]", "lake.tables", "rollups_1h"),
+        ("lake.tables=[\".events\"]", "lake.tables", "write a tenant"),
         ("log.max=1MiB", "log.max", "log.segment"),
         ("ingest.encoded_bytes_max=1KiB", "ingest.encoded_bytes_max", "256KiB"),
         ("ingest.inflight_bytes_max=8MiB", "ingest.inflight_bytes_max", "16MiB"),

@@ -12,6 +12,17 @@ use crate::hash::DEFAULT_TENANT;
 pub struct Tenant(Arc<str>);
 
 impl Tenant {
+    /// Maximum length of a name, in bytes.
+    pub const NAME_BYTES_MAX: usize = 64;
+
+    /// Whether a tenant can be created with this name. It is also the name of its folder.
+    pub fn is_valid_name(name: &str) -> bool {
+        let is_good = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_".contains(&b);
+        (1..=Self::NAME_BYTES_MAX).contains(&name.len())
+            && name.bytes().all(is_good)
+            && !name.starts_with(['-', '_'])
+    }
+
     pub fn new(name: &str) -> Self {
         Self(name.into())
     }

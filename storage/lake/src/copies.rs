@@ -140,6 +140,12 @@ pub fn is_copy(name: &str) -> bool {
     name.contains(FOLDER)
 }
 
+/// The shard whose data a copy has. `None` if the file is not a copy.
+pub fn shard_of_copy(name: &str) -> Option<ShardId> {
+    let file = name.rsplit_once('/').filter(|_| is_copy(name))?.1;
+    file.strip_prefix("recent-")?.split_once('-')?.0.parse().ok().map(ShardId)
+}
+
 fn name_of_copy(name: &str) -> String {
     let (folder, file) = name.rsplit_once('/').unwrap_or_default();
     let (table, month) = folder.rsplit_once("/data/").unwrap_or((folder, ""));

@@ -11,6 +11,8 @@ mod groups;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tallymesh_protocol::time::{month_of, rfc3339};
@@ -22,7 +24,7 @@ use crate::{digest, events};
 use avro::Record;
 pub use changes::PartChanges;
 
-/// Time for which old snapshots of a table stay readable, in milliseconds.
+/// Time for which a snapshot stays readable after the next one has replaced it, in milliseconds.
 pub const SNAPSHOTS_KEPT_MS: i64 = 3_600_000;
 /// Snapshots are backdated by this many milliseconds. Readers ignore snapshots that are newer than
 /// their query, and their clock may be behind. This matters most when their own query has triggered
@@ -120,6 +122,17 @@ struct Manifest {
     version: i64,
 }
 
+/// A snapshot as it was published. It never changes, because ClickHouse remembers the snapshots that
+/// it has seen, and fails if one of them gets another schema.
+struct Snapshot {
+    /// Its time in the metadata, UTC milliseconds.
+    time_ms: i64,
+    /// Name of its manifest list.
+    list: String,
+    schema: Arc<Value>,
+    description: Value,
+}
+
 /// The state of a published table; see the module documentation.
 pub struct Table {
     /// Location as readers see it.
@@ -127,13 +140,13 @@ pub struct Table {
     of: TableOf,
     /// The columns. New ones are only appended, so older files lack the last ones. The schema id is
     /// the number of property columns.
-    columns: Value,
+    columns: Arc<Value>,
     own_columns: usize,
     /// The manifests of the newest snapshot. Only these are used again: older ones may have been
     /// deleted.
     manifests: Vec<Manifest>,
-    /// Snapshots with their time in UTC milliseconds, oldest first.
-    snapshots: Vec<(i64, Value)>,
+    /// Oldest first.
+    snapshots: Vec<Snapshot>,
     version: i64,
 }
 
@@ -153,7 +166,7 @@ pub struct Publication {
 impl Table {
     pub fn new(of: TableOf, location: String) -> Self {
         let schema = if of == TableOf::Events { &events::SCHEMA } else { &schema::SCHEMA };
-        let columns = columns::columns(schema, 0);
+        let columns = columns::columns(schema, 0).into();
         Self {
             location,
             of,
@@ -171,15 +184,17 @@ impl Table {
             && own.len() > self.own_columns
             && let Ok(schema) = events::columns::schema(own.iter().enumerate())
         {
-            (self.columns, self.own_columns) = (columns::columns(&schema, own.len()), own.len());
+            self.columns = columns::columns(&schema, own.len()).into();
+            self.own_columns = own.len();
             return true;
         }
         false
     }
 
     /// Builds the next publication. Returns `None` if neither the files of the shards nor the
-    /// columns have changed. `own` holds the property columns of the tenant. If writing a
-    /// publication fails, the state of the table is unknown, and a new [`Table`] must be used.
+    /// columns have changed, and no snapshot has expired. `own` holds the property columns of the
+    /// tenant. If writing a publication fails, the state of the table is unknown, and a new
+    /// [`Table`] must be used.
     pub fn next(
         &mut self,
         parts: &[ShardPart],
@@ -192,7 +207,7 @@ impl Table {
         let version = (now_ms / 1_000).max(self.version + 1);
         let mut unused = std::mem::take(&mut self.manifests);
         // These were made while the clock was ahead. Readers would ignore them, and all later ones.
-        let past = self.snapshots.partition_point(|(then_ms, _)| *then_ms <= now_ms);
+        let past = self.snapshots.partition_point(|snapshot| snapshot.time_ms <= now_ms);
         let is_due = is_wider || past == 0 || past < self.snapshots.len();
         self.snapshots.truncate(past);
         let mut files = Vec::new();
@@ -209,37 +224,45 @@ impl Table {
             self.manifests.push(Manifest { files: group, name: name.clone(), bytes, version });
             files.push((name, content));
         }
-        if !is_due && files.is_empty() && unused.is_empty() {
-            return None;
-        }
-        let list = self.list(version);
-        let list_name = format!("metadata/snap-{version}-{}.avro", &digest(&list)[..16]);
-        files.push((list_name.clone(), list));
         let all = || self.manifests.iter().flat_map(|manifest| &manifest.files);
         let (rows, data_files) = (all().map(|file| file.rows).sum(), all().count() as u64);
         let now_ms = now_ms.saturating_sub(SAID_OLDER_MS);
-        let time_ms = self.snapshots.last().map_or(now_ms, |(last_ms, _)| now_ms.max(last_ms + 1));
-        self.snapshots.retain(|(then_ms, _)| now_ms.saturating_sub(*then_ms) < SNAPSHOTS_KEPT_MS);
-        self.snapshots.drain(..self.snapshots.len().saturating_sub(SNAPSHOTS_MAX - 1));
-        let snapshot = json!({
-            "snapshot-id": version, "sequence-number": version, "timestamp-ms": time_ms,
-            "manifest-list": format!("{}/{list_name}", self.location),
-            "summary": summary(parts, rows, data_files, all().map(|file| file.bytes).sum()),
-        });
-        self.snapshots.push((time_ms, snapshot));
+        let has_changed = is_due || !files.is_empty() || !unused.is_empty();
+        if has_changed {
+            let content = self.list(version);
+            let list = format!("metadata/snap-{version}-{}.avro", &digest(&content)[..16]);
+            files.push((list.clone(), content));
+            let time_ms = self.snapshots.last().map_or(now_ms, |last| now_ms.max(last.time_ms + 1));
+            let description = json!({
+                "snapshot-id": version, "sequence-number": version, "timestamp-ms": time_ms,
+                "schema-id": self.own_columns,
+                "manifest-list": format!("{}/{list}", self.location),
+                "summary": summary(parts, rows, data_files, all().map(|file| file.bytes).sum()),
+            });
+            let schema = self.columns.clone();
+            self.snapshots.push(Snapshot { time_ms, list, schema, description });
+        }
+        // The files of expired snapshots are deleted, so even a quiet table has to stop listing them.
+        if !self.expire_snapshots(now_ms) && !has_changed {
+            return None;
+        }
         self.version = version;
+        let current = self.snapshots.last()?;
         let metadata_name = format!("metadata/v{version}.metadata.json");
         let manifests = self.manifests.iter().map(|manifest| manifest.name.clone());
-        let needs = manifests.chain([list_name, metadata_name.clone()]).collect();
-        Some(Publication {
-            version,
-            files,
-            metadata: self.metadata(time_ms),
-            metadata_name,
-            needs,
-            rows,
-            data_files,
-        })
+        let needs = manifests.chain([current.list.clone(), metadata_name.clone()]).collect();
+        let metadata = self.metadata(current);
+        Some(Publication { version, files, metadata, metadata_name, needs, rows, data_files })
+    }
+
+    /// Removes the snapshots that were replaced long ago. Returns whether there were any. Their own
+    /// age does not count: DuckDB reads the one that was current when its transaction began.
+    fn expire_snapshots(&mut self, now_ms: i64) -> bool {
+        let is_old = |next: &&Snapshot| now_ms.saturating_sub(next.time_ms) >= SNAPSHOTS_KEPT_MS;
+        let expired = self.snapshots.iter().skip(1).take_while(is_old).count();
+        let expired = expired.max(self.snapshots.len().saturating_sub(SNAPSHOTS_MAX));
+        self.snapshots.drain(..expired);
+        expired > 0
     }
 
     fn manifest(&self, files: &[DataFile], version: i64) -> Vec<u8> {
@@ -315,15 +338,13 @@ impl Table {
         }])
     }
 
-    fn metadata(&self, now_ms: i64) -> Value {
-        let id = digest(self.location.as_bytes());
-        // All snapshots can use the current schema: missing columns are null.
-        let with_schema = |(_, snapshot): &(i64, Value)| {
-            let mut snapshot = snapshot.clone();
-            snapshot["schema-id"] = self.own_columns.into();
-            snapshot
-        };
-        let snapshots: Vec<Value> = self.snapshots.iter().map(with_schema).collect();
+    fn metadata(&self, current: &Snapshot) -> Value {
+        let (id, current_id) =
+            (digest(self.location.as_bytes()), &current.description["snapshot-id"]);
+        let snapshots: Vec<&Value> = self.snapshots.iter().map(|one| &one.description).collect();
+        let mut schemas: Vec<&Value> =
+            self.snapshots.iter().rev().map(|one| &*one.schema).collect();
+        schemas.dedup_by(|one, other| one["schema-id"] == other["schema-id"]);
         let log = |snapshot: &Value| {
             json!({
                 "snapshot-id": snapshot["snapshot-id"], "timestamp-ms": snapshot["timestamp-ms"]
@@ -337,9 +358,9 @@ impl Table {
             ),
             "location": self.location,
             "last-sequence-number": self.version,
-            "last-updated-ms": now_ms,
+            "last-updated-ms": current.time_ms,
             "last-column-id": ids(&self.columns).max(),
-            "schemas": [self.columns],
+            "schemas": schemas,
             "current-schema-id": self.own_columns,
             "partition-specs": [{"spec-id": 0, "fields": self.partition_fields()}],
             "default-spec-id": 0,
@@ -355,10 +376,10 @@ impl Table {
                 // The files belong to the shards, so Spark must not clean up among them.
                 "gc.enabled": "false",
             },
-            "current-snapshot-id": self.version,
-            "refs": {"main": {"snapshot-id": self.version, "type": "branch"}},
+            "current-snapshot-id": current_id,
+            "refs": {"main": {"snapshot-id": current_id, "type": "branch"}},
             "snapshots": snapshots,
-            "snapshot-log": snapshots.iter().map(log).collect::<Vec<Value>>(),
+            "snapshot-log": snapshots.iter().copied().map(log).collect::<Vec<Value>>(),
             "metadata-log": [],
         })
     }

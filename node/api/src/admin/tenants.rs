@@ -27,7 +27,6 @@ use crate::openapi::{
 use crate::request::{check_names, query_pairs};
 use crate::{AppState, HttpProblem, json_body};
 
-const NAME_BYTES_MAX: usize = 64;
 /// Time range of a usage report, by default.
 const USAGE: Period = Period::Last { span_ms: 30 * DAY_MS };
 
@@ -130,15 +129,11 @@ async fn create(
 ) -> Result<Json<Shown>, HttpProblem> {
     let TenantRequest { name } = json_body(body).await?;
     app.router.prepare_change().await?;
-    let is_good = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
-    if name.is_empty()
-        || name.len() > NAME_BYTES_MAX
-        || !name.bytes().all(is_good)
-        || name.starts_with(['-', '_'])
-    {
+    if !Tenant::is_valid_name(&name) {
         let detail = format!(
-            "a tenant's name has 1 to {NAME_BYTES_MAX} lower-case letters, digits, `-` and `_`, \
-             and begins with a letter or digit"
+            "a tenant's name has 1 to {} lower-case letters, digits, `-` and `_`, and begins \
+             with a letter or digit",
+            Tenant::NAME_BYTES_MAX
         );
         return Err(Problem::new(ErrorCode::BadParameter, detail).field("name").into());
     }
@@ -160,7 +155,7 @@ fn known(app: &AppState, tenant: &Tenant) -> Result<TenantRecord, Problem> {
 }
 
 fn unknown(tenant: &Tenant) -> Problem {
-    let name: String = tenant.as_str().chars().take(NAME_BYTES_MAX).collect();
+    let name: String = tenant.as_str().chars().take(Tenant::NAME_BYTES_MAX).collect();
     Problem::new(
         ErrorCode::NotFound,
         format!("there is no tenant `{name}`: `tallymesh tenants ls` lists them"),

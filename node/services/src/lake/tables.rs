@@ -15,6 +15,7 @@ mod sweep;
 #[cfg(all(test, feature = "lake"))]
 mod tests;
 mod version;
+mod withdrawal;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use tallymesh_lake::copies::Copies;
 use tallymesh_lake::iceberg::Table;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_storage::shard::held::TableOf;
 use tallymesh_supervision::Context;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -57,11 +59,9 @@ const ASKED_MS: i64 = 3_600_000;
 const RETRY_MS: i64 = 10_000;
 /// Pause before retrying when another node is about to write its part of the table.
 const LATE_RETRY_MS: i64 = 2_000;
-/// Failures that last this long are logged, and are warnings in `/health`.
+/// Failures that last this long are logged, and are warnings in `/health`. From then on, attempts
+/// are as far apart as updates unless a client waits, because each of them uploads files.
 const WARN_AFTER_MS: i64 = 100_000;
-/// From then on, pauses are this many times as long unless a client asks. Each attempt uploads
-/// files, and none of them is deleted until one succeeds.
-const BACKOFF_FACTOR: i64 = 6;
 /// Maximum wait for a table that is being written for the first time. Clients give up after 30 s.
 /// DuckDB retries three times, so it waits for two minutes altogether.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(27);
@@ -119,9 +119,15 @@ struct TableState {
     failure: Option<(i64, PublishError)>,
     /// How long consecutive failures have taken, with the pauses after them.
     failing_ms: i64,
+    /// When a failing table is withdrawn, in milliseconds of the monotonic clock.
+    withdrawal_ms: Option<i64>,
 }
 
 impl TableState {
+    fn is_awaited(&self, now_ms: i64) -> bool {
+        now_ms.saturating_sub(self.awaited_ms) < LOAD_TIME_MAX.as_millis() as i64
+    }
+
     fn keeps_failing(&self) -> bool {
         self.failing_ms >= WARN_AFTER_MS
     }
@@ -259,7 +265,7 @@ impl Tables {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.update_warning());
         warnings.extend(self.sweep_warning.lock().clone());
-        warnings.extend(self.tenant_warning());
+        warnings.extend(self.setting_warning());
         warnings.extend(self.location_warning());
         warnings
     }
@@ -278,9 +284,17 @@ impl Tables {
         })
     }
 
-    /// Reports unknown tenants in `lake.tables`. They may be created later, so this is no error.
-    fn tenant_warning(&self) -> Option<String> {
+    /// Reports tables in `lake.tables` that cannot have rows. That may change while the node runs,
+    /// so it is no error.
+    fn setting_warning(&self) -> Option<String> {
         let agreed = self.router.agreed();
+        let mut of_events = self.always.iter().filter(|name| name.of == TableOf::Events);
+        if let Some(name) = of_events.next().filter(|_| !agreed.settings().keeps_raw()) {
+            return Some(format!(
+                "`lake.tables` names {name}, which stays empty because `retention.raw` is 0s: \
+                 change one of the two"
+            ));
+        }
         let tenants = &agreed.state().tenants;
         let name = self.always.iter().find(|name| !tenants.contains_key(&name.tenant))?;
         Some(format!(
@@ -290,8 +304,8 @@ impl Tables {
         ))
     }
 
-    /// Reports tables that keep failing. Programs that read them by path get old numbers, and no
-    /// error until replaced files are deleted. Sparing those would keep deleted events for as long.
+    /// Reports tables that keep failing. Programs that read them by path get old numbers until they
+    /// are withdrawn.
     fn update_warning(&self) -> Option<String> {
         let all = self.known.lock();
         let mut failing = all.iter().filter(|(_, known)| known.keeps_failing());
@@ -445,15 +459,12 @@ impl Tables {
         work.tables.retain(|name, _| all.contains_key(name));
         work.needed.retain(|name, _| all.contains_key(name));
         work.lists.retain(|(name, _), _| all.contains_key(name));
-        let is_awaited = |known: &TableState| {
-            now_ms.saturating_sub(known.awaited_ms) < LOAD_TIME_MAX.as_millis() as i64
-        };
         // Tables that clients wait for come first, then the one that has been due for longest.
         let due = all.iter().filter(|(_, known)| known.next_ms <= now_ms);
         let (name, known) = due.max_by_key(|(_, known)| {
-            (is_awaited(known).then_some(known.awaited_ms), Reverse(known.next_ms))
+            (known.is_awaited(now_ms).then_some(known.awaited_ms), Reverse(known.next_ms))
         })?;
-        work.is_awaited = is_awaited(known);
+        work.is_awaited = known.is_awaited(now_ms);
         Some(name.clone())
     }
 
@@ -486,12 +497,16 @@ impl Tables {
                         began_ms.saturating_add(wait_ms).max(now_ms + TICK.as_millis() as i64);
                     known.good_until_ms =
                         known.next_ms.saturating_add(took.as_millis() as i64 + PUBLISH_EVERY_MS);
-                    (known.failure, known.failing_ms) = (None, 0);
+                    (known.failure, known.failing_ms, known.withdrawal_ms) = (None, 0, None);
                     known.published = Some(Arc::new(published));
                 }
                 Err(error) => {
                     let has_warned = known.keeps_failing();
-                    let pause_ms = error.retry_ms() * if has_warned { BACKOFF_FACTOR } else { 1 };
+                    let pause_ms = match (has_warned, known.is_awaited(now_ms)) {
+                        (false, _) => error.retry_ms(),
+                        (true, true) => RETRY_MS,
+                        (true, false) => PUBLISH_EVERY_MS,
+                    };
                     known.failing_ms += took.as_millis() as i64 + pause_ms;
                     if known.keeps_failing() && !has_warned {
                         tracing::warn!(

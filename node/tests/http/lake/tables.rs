@@ -11,7 +11,9 @@ use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::ByteSize;
 
 use super::{NEW_YEAR_MS, crowded, files, flip, send};
-use crate::http::harness::{TestNode, TightDisk, answer, clickhouse, in_time, lines, pause};
+use crate::http::harness::{
+    ForwardClock, TestNode, TightDisk, answer, clickhouse, in_time, lines, pause,
+};
 
 /// Quantiles by their names in the API.
 const QUANTILES: [(&str, &str); 3] = [("p10", "0.1"), ("p95", "0.95"), ("p99.9", "0.999")];
@@ -468,7 +470,7 @@ async fn a_duckdb_that_would_skip_nulls_is_told_to_upgrade() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configured_table_is_a_warning_until_its_tenant_exists() {
+async fn a_configured_table_is_a_warning_while_it_cannot_have_rows() {
     let node = TestNode::start_with(|config| {
         config.lake.tables = vec!["default.events".to_owned(), "shop.events".to_owned()];
     })
@@ -477,7 +479,34 @@ async fn a_configured_table_is_a_warning_until_its_tenant_exists() {
     assert!(warnings.contains("no tenant `shop`"), "{warnings}");
     assert!(node.post_json("/v1/tenants", &json!({"name": "shop"})).await.is_ok());
     let warnings = node.get("/health").await.body["warnings"].to_string();
-    assert!(!warnings.contains("no tenant"), "{warnings}");
+    assert!(!warnings.contains("`lake.tables`"), "{warnings}");
+    node.set(json!({"retention.raw": "0s"})).await;
+    let warnings = node.get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("default.events, which stays empty"), "{warnings}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_on_the_disk_is_withdrawn_while_it_cannot_be_updated() {
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node = TestNode::start_on(machine, |config| {
+        config.lake.tables = vec!["default.events".to_owned()];
+    })
+    .await;
+    let table = node.dir().join("tables/default/events");
+    let [hint, obstacle, link] =
+        ["metadata/version-hint.text", "metadata/version-hint.text.part", "data/0-1.parquet"]
+            .map(|name| table.join(name));
+    clock.advance_until(1_000, || hint.exists() && std::fs::create_dir(&obstacle).is_ok()).await;
+    send(&node, 0, 10).await;
+    // No version is written from here on, so only the withdrawal deletes files.
+    std::fs::create_dir_all(table.join("data")).expect("creates");
+    std::fs::write(&link, "").expect("writes");
+    clock.advance_until(30_000, || !hint.exists() && !link.exists()).await;
+
+    std::fs::remove_dir(&obstacle).expect("removes");
+    clock.advance_until(1_000, || hint.exists()).await;
+    assert_eq!(node.get("/iceberg/v1/namespaces/default/tables/events").await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -174,9 +174,42 @@ fn snapshots_of_a_table_are_kept_for_an_hour_and_versions_are_never_reused() {
             .filter_map(|s| s["timestamp-ms"].as_i64())
             .collect();
         assert!(times.is_sorted_by(|one, other| one < other) && times.len() <= 61 + 3, "{times:?}");
-        assert!(times.iter().all(|then_ms| now_ms - then_ms <= SNAPSHOTS_KEPT_MS + SAID_OLDER_MS));
+        // The time of a snapshot is when the one before it was replaced.
+        let is_recent = |then_ms: &i64| now_ms - then_ms <= SNAPSHOTS_KEPT_MS + SAID_OLDER_MS;
+        assert!(times[1..].iter().all(is_recent));
     }
     assert!(versions.is_sorted_by(|one, other| one < other));
+}
+
+#[test]
+fn a_quiet_table_lists_a_snapshot_for_an_hour_after_it_was_replaced() {
+    let (mut table, own) = (table(), PropertyColumns::default());
+    let mut next =
+        |file: &str, minute: i64| table.next(&[part(0, &[file])], &own, NOW_MS + minute * 60_000);
+    let first = next("a", 0).expect("there was none").metadata["snapshots"][0].take();
+    let second = next("b", 300).expect("it changed");
+    let snapshots = &second.metadata["snapshots"];
+    assert_eq!(snapshots[0], first, "it was current until now");
+    assert!(next("b", 359).is_none());
+
+    let third = next("b", 360).expect("the first snapshot has expired");
+    assert_eq!(third.metadata["snapshots"], json!([snapshots[1]]));
+    assert_eq!(third.metadata["current-snapshot-id"], snapshots[1]["snapshot-id"]);
+    assert!(third.version > second.version && third.files.is_empty());
+    assert!(second.files.iter().all(|(name, _)| third.needs.contains(name)));
+    assert!(next("b", 9_000).is_none());
+}
+
+#[test]
+fn a_new_column_changes_no_snapshot_that_was_published() {
+    let mut table = Table::new(TableOf::Events, String::new());
+    let mut own = PropertyColumns::default();
+    let first = table.next(&[part(0, &["a"])], &own, NOW_MS).expect("there was none").metadata;
+    assert!(own.add("page", Kind::Text));
+    table.next(&[part(0, &["b"])], &own, NOW_MS + 1).expect("it changed");
+    let last = table.next(&[part(0, &["c"])], &own, NOW_MS + 2).expect("it changed").metadata;
+    assert_eq!(last["snapshots"][0], first["snapshots"][0]);
+    assert_eq!(last["schemas"], json!([*table.columns, first["schemas"][0]]));
 }
 
 #[test]
@@ -242,7 +275,7 @@ fn a_table_of_events_gets_columns_for_properties_and_keeps_them() {
             (
                 &metadata["current-schema-id"],
                 &metadata["schemas"][0]["schema-id"],
-                &metadata["snapshots"][0]["schema-id"]
+                &metadata["snapshots"][minute]["schema-id"]
             ),
             (&id, &id, &id)
         );

@@ -20,13 +20,15 @@ use tallymesh_lake::iceberg::{DataFile, PartChanges, SNAPSHOTS_KEPT_MS, ShardPar
 use tallymesh_protocol::hash::ShardId;
 use tokio::time::Instant;
 
-use super::{ASKED_MS, PublishError, Published, PublisherState, TableState, Tables};
+use super::{ASKED_MS, PublishError, Published, PublisherState, RETRY_MS, TableState, Tables};
 use crate::config::tables::TableName;
 use crate::node::pause;
 
 pub const FOLDER: &str = "_tables";
 const ASKED: &str = "asked";
 const CURRENT: &str = "current";
+/// How often a node announces that a table is still being requested.
+const TELL_EVERY_MS: i64 = ASKED_MS / 4;
 /// How often a node reads the other nodes' requests.
 const EXCHANGE_EVERY_MS: i64 = 15_000;
 /// A part with at most this many files is written whole. A larger one gets a new list when more
@@ -94,8 +96,8 @@ fn place_of(name: &TableName, what: &str) -> String {
     format!("{FOLDER}/{}/{what}", name.folder())
 }
 
-fn part_of(shard: ShardId) -> String {
-    format!("part-{}", shard.0)
+pub(super) fn place_of_part(name: &TableName, shard: ShardId) -> String {
+    place_of(name, &format!("part-{}", shard.0))
 }
 
 fn old(name: &TableName, whose: &str) -> PublishError {
@@ -122,7 +124,7 @@ impl Tables {
         let untold: Vec<TableName> = {
             let mut known = self.known.lock();
             let is_untold = |(_, known): &(&TableName, &mut TableState)| {
-                known.asked_ms.saturating_sub(known.told_ms) > ASKED_MS / 4
+                known.asked_ms.saturating_sub(known.told_ms) > TELL_EVERY_MS
             };
             known
                 .iter_mut()
@@ -136,6 +138,10 @@ impl Tables {
         for name in untold {
             if let Err(why) = self.place.write(&place_of(&name, ASKED), Vec::new()).await {
                 tracing::debug!("cannot notify other nodes that table {name} is in use: {why}");
+                // A request that comes this much later is announced again.
+                if let Some(known) = self.known.lock().get_mut(&name) {
+                    known.told_ms += RETRY_MS - TELL_EVERY_MS;
+                }
             }
         }
         let next_ms = self.exchanged_ms.load(Ordering::Relaxed).saturating_add(EXCHANGE_EVERY_MS);
@@ -184,7 +190,7 @@ impl Tables {
         } else {
             serde_json::to_vec(&SubmittedPart { at_ms, part })
         };
-        self.place.write(&place_of(name, &part_of(shard)), text.unwrap_or_default()).await
+        self.place.write(&place_of_part(name, shard), text.unwrap_or_default()).await
     }
 
     /// Describes a part as changes to a list of files, which is written first if necessary.
@@ -221,7 +227,7 @@ impl Tables {
         now_ms: i64,
     ) -> Result<(ShardPart, i64), PublishError> {
         let late = || old(name, &format!("shard {shard}"));
-        let text = self.place.read(&place_of(name, &part_of(shard))).await?.ok_or_else(late)?;
+        let text = self.place.read(&place_of_part(name, shard)).await?.ok_or_else(late)?;
         if let Ok(SubmittedPart { at_ms, part }) = serde_json::from_slice(&text) {
             let is_recent = self.is_recent(shard, at_ms, now_ms).await?;
             return is_recent.then_some((part, at_ms)).ok_or_else(late);
@@ -281,7 +287,7 @@ impl Tables {
         Err(format!("cannot read the newest version of {name} ({why}): ask again in a minute"))
     }
 
-    async fn announced(&self, name: &TableName) -> Result<Option<Published>, String> {
+    pub(super) async fn announced(&self, name: &TableName) -> Result<Option<Published>, String> {
         let read = self.place.read(&place_of(name, CURRENT)).await?;
         Ok(read.and_then(|text| serde_json::from_slice(&text).ok()))
     }

@@ -18,7 +18,7 @@ use crate::lake::{all_tables, led};
 const SWEEP_EVERY_MS: i64 = 600_000;
 /// A snapshot stays in the table's metadata for an hour. Clients that started reading it by then
 /// get another hour.
-const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
+pub(super) const UNNEEDED_MS: i64 = 2 * SNAPSHOTS_KEPT_MS;
 /// Tables are not updated during a sweep. So it stops deleting after this long, and continues after
 /// a pause of the same length.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(10);
@@ -131,7 +131,7 @@ impl Sweeper {
 
     /// Deletes files for a limited time. Returns whether that sufficed for all. One that cannot be
     /// deleted goes to the end of the queue.
-    async fn delete<'a, F: Future<Output = Result<(), String>>>(
+    pub(super) async fn delete<'a, F: Future<Output = Result<(), String>>>(
         &mut self,
         names: &'a [String],
         now_ms: i64,
@@ -204,6 +204,7 @@ impl Tables {
         }
         sweeper.next_ms = now_ms.saturating_add(SWEEP_EVERY_MS);
         let mut swept = self.place.remove_abandoned().await;
+        self.withdraw_stalled(work, now_ms).await;
         if publishes {
             swept = swept.and(self.remove_unneeded(sweeper, work, now_ms).await);
         }

@@ -7,6 +7,7 @@ use tallymesh_protocol::history::{HistoryFile, Move};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 
+use super::withdrawal::WITHDRAW_AFTER_MS;
 use super::*;
 use crate::lake::tests::presence::Mounted;
 use crate::lake::tests::{Node, file, until};
@@ -56,6 +57,27 @@ impl Publisher {
     async fn stored_copies(&self) -> BTreeSet<String> {
         let found = self.tables.place.find("default/events/recent").await.expect("lists");
         found.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// Fails an update, and sweeps at these times of the monotonic clock.
+    async fn stall(&mut self, times_ms: &[i64]) {
+        let Self { tables, work, name } = self;
+        tables.record_outcome(name, 0, Duration::ZERO, Err("it fails".to_owned().into()));
+        for &now_ms in times_ms {
+            tables.withdraw_stalled(work, now_ms).await;
+        }
+    }
+
+    /// Whether a program that reads by path finds a version of the table.
+    async fn has_version(&self) -> bool {
+        let found = self.tables.place.find("default/events/metadata").await.expect("lists");
+        found.iter().any(|(name, _)| name.ends_with(".metadata.json") || name.ends_with(".text"))
+    }
+
+    async fn assert_is_whole(&self) {
+        for file in &self.work.needed[&self.name] {
+            assert_eq!(self.tables.place.has(file).await, Ok(true), "{file}");
+        }
     }
 
     /// The copies that the next version of the table will name.
@@ -349,6 +371,7 @@ async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
     let mounted = Mounted::start().await;
     let (mut publisher, now_ms) = (Publisher::on(&mounted.node), mounted.node.now_ms());
     mounted.unmount();
+    publisher.tables.known.lock().values_mut().for_each(|known| known.awaited_ms = 0);
     for _ in 0..WARN_AFTER_MS / RETRY_MS {
         assert_eq!(publisher.tables.warnings().concat(), "");
         publisher.update(now_ms).await;
@@ -356,7 +379,12 @@ async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
     publisher.update(now_ms).await;
     let warning = publisher.tables.warnings().concat();
     assert!(warning.contains("default.events is out of date"), "{warning}");
-    assert!(publisher.tables.known.lock()[&publisher.name].next_ms >= now_ms + PUBLISH_EVERY_MS);
+    let Publisher { tables, name, .. } = &publisher;
+    for is_late in [false, true] {
+        let error = PublishError { why: "it fails".to_owned(), is_late };
+        tables.record_outcome(name, now_ms, Duration::ZERO, Err(error));
+        assert!(tables.known.lock()[name].next_ms >= now_ms + PUBLISH_EVERY_MS, "{is_late}");
+    }
 
     // Sweeps fail too, because of a file in the place of a table's folder.
     let tenant = storage::folder(mounted.node.dir.path()).join("default");
@@ -426,4 +454,71 @@ async fn copies_wait_again_if_a_version_has_named_them_between_two_sweeps() {
         }
     }
     node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_fails_for_hours_is_withdrawn_until_it_is_updated() {
+    let store = tempfile::tempdir().expect("a directory");
+    let node = Node::alone(store.path()).await;
+    let (mut publisher, now_ms) = (Publisher::on(&node), node.now_ms());
+    node.send(0..2).await;
+    // An update between two failures begins the wait again.
+    for since_ms in [0, WITHDRAW_AFTER_MS] {
+        assert_eq!(publisher.update(now_ms).await.rows, 2);
+        publisher.stall(&[since_ms, since_ms + WITHDRAW_AFTER_MS - 1]).await;
+        assert!(publisher.has_version().await);
+        publisher.assert_is_whole().await;
+    }
+    let Publisher { tables, work, name } = &mut publisher;
+    let history = "default/events/data/0-1.parquet";
+    tables.place.write(history, Vec::new()).await.expect("writes");
+    tables.known.lock().get_mut(name).expect("known").withdrawal_ms = Some(0);
+    tables.sweep(&mut Sweeper::default(), work).await;
+    assert_eq!(tables.place.has(history).await, Ok(true), "history belongs to the shards");
+    assert!(!publisher.has_version().await);
+    assert_eq!(publisher.stored_copies().await, BTreeSet::new());
+
+    assert_eq!(publisher.update(now_ms).await.failure, None);
+    assert!(publisher.has_version().await);
+    publisher.assert_is_whole().await;
+    node.router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_withdraws_only_its_own_copies_and_no_table_that_others_still_publish() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    nodes[0].send(0..16).await;
+    let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
+    let now_ms = nodes[0].now_ms();
+    for (at_ms, stays) in [(now_ms - WITHDRAW_AFTER_MS, false), (now_ms, true)] {
+        other.update(at_ms).await;
+        assert_eq!(first.update(at_ms).await.failure, None);
+        other.update(at_ms).await;
+        first.assert_is_whole().await;
+        other.stall(&[0, WITHDRAW_AFTER_MS]).await;
+        assert_eq!(first.has_version().await, stays);
+        if !stays {
+            assert_eq!(first.stored_copies().await, first.copies());
+            assert!(first.update(at_ms).await.failure.is_some(), "the part named deleted copies");
+        }
+    }
+    first.assert_is_whole().await;
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_could_not_be_announced_is_announced_when_the_client_asks_again() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    let Publisher { tables, name, .. } = Publisher::on(&nodes[0]);
+    let asked =
+        store.path().join(nodes[0].router.cluster_id()).join("_tables/default/events/asked");
+    std::fs::create_dir_all(&asked).expect("creates");
+    tables.exchange_requests().await;
+    std::fs::remove_dir(&asked).expect("removes");
+    tables.ask(&name, nodes[0].now_ms() + RETRY_MS + 1);
+    tables.exchange_requests().await;
+    assert!(asked.is_file());
+    Node::stop_all(&nodes).await;
 }

@@ -6,6 +6,7 @@ use futures::future::try_join_all;
 use tallymesh_lake::iceberg::{Publication, ShardPart, Table};
 
 use super::shared::PartStamp;
+use super::withdrawal::WITHDRAW_AFTER_MS;
 use super::{Published, PublisherState, Tables};
 use crate::config::tables::TableName;
 
@@ -25,12 +26,16 @@ impl Tables {
         now_ms: i64,
     ) -> Result<Published, String> {
         let (folder, own_columns) = (name.folder(), self.own_columns(name));
+        let last = self.known.lock().get(name).and_then(|known| known.published.clone());
+        if last.as_ref().is_some_and(|last| now_ms - last.checked_ms >= WITHDRAW_AFTER_MS) {
+            // Another node may have withdrawn it, and deleted files of its snapshots.
+            work.tables.remove(name);
+        }
         let table = work
             .tables
             .entry(name.clone())
             .or_insert_with(|| Table::new(name.of, self.place.location(&folder)));
         let Some(next) = table.next(parts, &own_columns, now_ms) else {
-            let last = self.known.lock().get(name).and_then(|known| known.published.clone());
             let Some(last) = last else {
                 work.tables.remove(name);
                 return Err("it was removed while it was being written: ask again".to_owned());
