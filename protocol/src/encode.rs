@@ -31,6 +31,7 @@ use crate::hot::HotEvents;
 use crate::key::{KeyView, MetricKind, begin_key, encode_key, end_key};
 use crate::limits::{DERIVED_BYTES_MAX, PART_BYTES_MAX, RAW_REQUEST_BYTES_MAX};
 use crate::profile::Profile;
+use crate::retention::OwnRetention;
 use crate::sampling::Sampling;
 use crate::tenant::Tenant;
 
@@ -132,6 +133,8 @@ pub struct BatchEncoder {
     /// Whether raw events are stored, and their size so far.
     keeps_raw: bool,
     raw_bytes: usize,
+    /// The retention settings, if only their exceptions keep raw events.
+    raw_exceptions: Option<Arc<OwnRetention>>,
     /// Whether journey rows are stored.
     follows_people: bool,
 }
@@ -180,6 +183,7 @@ impl BatchEncoder {
             derived_keys: Vec::new(),
             derived_bytes: 0,
             keeps_raw: false,
+            raw_exceptions: None,
             raw_bytes: 0,
             follows_people: false,
         }
@@ -189,6 +193,14 @@ impl BatchEncoder {
     #[must_use]
     pub fn keeping_raw(self, keeps_raw: bool) -> Self {
         Self { keeps_raw, ..self }
+    }
+
+    /// Leaves out the ids and properties of events whose retention is 0, while exceptions keep
+    /// others. They would otherwise be in the log, in snapshots and in backups until they are
+    /// deleted.
+    pub fn keep_only_wanted(&mut self, retention: &Arc<OwnRetention>) {
+        let is_needed = !retention.is_none() && retention.others.raw == 0;
+        self.raw_exceptions = is_needed.then(|| retention.clone());
     }
 
     /// Sets whether batches say whose events they hold, which shards need for journey rows.
@@ -329,7 +341,11 @@ impl BatchEncoder {
         if self.follows_people {
             columns.follow(event, &self.identities);
         }
-        if self.keeps_raw {
+        let is_unwanted =
+            |own: &Arc<OwnRetention>| own.of(self.tenant.as_str(), &event.name).raw == 0;
+        if self.keeps_raw && self.raw_exceptions.as_ref().is_some_and(is_unwanted) {
+            columns.keep_blank();
+        } else if self.keeps_raw {
             let (visitor, has_room) =
                 (self.visitor.as_deref(), self.raw_bytes < RAW_REQUEST_BYTES_MAX);
             self.raw_bytes += if self.joined.is_empty() {

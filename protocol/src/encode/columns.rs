@@ -221,6 +221,13 @@ impl ShardColumns {
         added
     }
 
+    /// Like [`Self::keep`], but stores neither ids nor properties.
+    pub fn keep_blank(&mut self) {
+        let before = self.raw.bytes();
+        self.raw.push_blank();
+        self.bytes += self.raw.bytes() - before;
+    }
+
     /// Records who caused the last event.
     #[inline]
     pub fn follow(&mut self, event: &Event<'_>, identities: &IdentityKeys) {

@@ -20,7 +20,8 @@
 //! - Any other value: the string, whose length is that value minus 2.
 //!
 //! The number for the properties is LEB128. It is 0 if there are none, 1 if they were left out
-//! because they were too long, and otherwise their length in the texts plus 2.
+//! because they were too long or the event is not to be kept, and otherwise their length in the
+//! texts plus 2.
 
 mod text;
 mod unpack;
@@ -108,6 +109,15 @@ impl RawColumns {
         prefetch::past_end(&self.fields, LINE_BYTES);
         prefetch::past_end(&self.texts, LINE_BYTES);
         prefetch::past_end(&self.texts, 2 * LINE_BYTES);
+    }
+
+    /// Adds a row without ids and properties, for an event that is not to be kept. Rows are found
+    /// by their position, so every event of a batch needs one.
+    pub fn push_blank(&mut self) {
+        for _ in 0..ROW_TEXTS {
+            RawText::put(&mut self.fields, None);
+        }
+        put_length(&mut self.fields, LEFT_OUT);
     }
 
     pub fn is_empty(&self) -> bool {

@@ -34,7 +34,12 @@ pub struct OwnRaw {
 
 impl OwnRaw {
     fn gone_ms(&self, kept_ms: u64) -> Option<i64> {
-        (kept_ms != FOREVER).then(|| self.now_ms.saturating_sub_unsigned(kept_ms))
+        match kept_ms {
+            FOREVER => None,
+            // A retention of 0 also covers what has just arrived.
+            0 => Some(self.now_ms.saturating_add(1)),
+            _ => Some(self.now_ms.saturating_sub_unsigned(kept_ms)),
+        }
     }
 
     /// Whether no event has expired because of its name or tenant.

@@ -91,8 +91,9 @@ impl RawSince {
             || self.has_expired_early(tenant, raw))
     }
 
-    /// Whether an event has expired, although events of its name are kept for a while.
-    pub fn has_been_kept(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
+    /// Whether an exporter came too late for an event: it has expired, and is not one of those
+    /// that are never kept.
+    pub fn is_missed(&self, tenant: &str, raw: &RawEvent<'_>) -> bool {
         let times = self.own.times.as_ref();
         let is_wanted = times.is_none_or(|own| own.of(tenant, &raw.event.name).raw > 0);
         is_wanted && (self.has_expired(raw) || self.has_expired_early(tenant, raw))

@@ -10,6 +10,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::hot::HotEvents;
+use tallymesh_protocol::retention::OwnRetention;
 use tallymesh_protocol::sampling::Sampling;
 use tallymesh_protocol::schema::check::{CompiledSchemas, Verdict};
 use tallymesh_protocol::tenant::Tenant;
@@ -28,6 +29,7 @@ pub struct Rules {
     schemas: Option<Arc<CompiledSchemas>>,
     /// Whether raw events are stored as well.
     keeps_raw: bool,
+    retention: Arc<OwnRetention>,
     /// Whether journey rows are stored.
     follows_people: bool,
 }
@@ -60,6 +62,7 @@ impl Rules {
             hot_before: None,
             schemas,
             keeps_raw,
+            retention: agreed.intake().retention.clone(),
             follows_people: agreed.settings().journeys.is_some(),
         })
     }
@@ -92,6 +95,7 @@ impl Rules {
             ids,
         );
         encoder.sample(&self.sampling);
+        encoder.keep_only_wanted(&self.retention);
         encoder.widen(&self.hot, self.hot_before.as_ref());
         encoder.keeping_raw(self.keeps_raw).following_people(self.follows_people)
     }

@@ -200,7 +200,7 @@ impl Batch {
             // A deletion does not find expired events, so they may be those of a forgotten person.
             Choice::Send if !pinned.is_kept(tenant, raw) => {
                 self.expired +=
-                    u64::from(pinned.has_been_kept(tenant, raw) && !pinned.taken().has(raw.number));
+                    u64::from(pinned.is_missed(tenant, raw) && !pinned.taken().has(raw.number));
                 return self.withheld.push(raw.number);
             }
             Choice::Send if !self.forgotten.have_sent(tenant, &raw.event, raw.received_ms) => {}
