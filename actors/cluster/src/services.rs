@@ -48,6 +48,9 @@ pub struct Exports {
     /// `None` from older builds.
     #[serde(default)]
     pub minutes: Option<bool>,
+    /// A hash of the database's name. `None` if the node exports nothing, and from older builds.
+    #[serde(default)]
+    pub database: Option<u64>,
 }
 
 /// The services of one node.

@@ -192,6 +192,7 @@ impl Export {
             let next = async {
                 tokio::select! {
                     _ = ticks.tick() => {
+                        self.note_expired_rollups();
                         Some(Input::LedShards(without_outages(&self.router, self.led())))
                     }
                     Some(done) = begun.join_next() => done.ok(),
@@ -325,6 +326,7 @@ impl Export {
             .chain(self.deletion_warnings())
             .chain(self.retention_warning())
             .chain(self.expired_warning())
+            .chain(self.expired_rollups_warning())
             .collect()
     }
 
@@ -362,6 +364,7 @@ impl Export {
             && repair.warning.is_none()
             && self.schema_warning().is_none()
             && self.retention_warning().is_none()
+            && !fleet::databases_differ(&self.router)
             && self.deletion_warnings().is_empty();
         out.single(
             "tallymesh_clickhouse_up",

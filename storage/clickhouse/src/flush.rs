@@ -262,6 +262,15 @@ impl Flusher {
         skipped.chain(self.postponed().map(|postponed| &*postponed.why)).next().map(str::to_owned)
     }
 
+    /// The hours that wait or are being written, each with the time at which it began to wait.
+    /// Postponed hours are left out.
+    pub fn unwritten(&self) -> impl Iterator<Item = (MetricHour, i64)> {
+        let waiting = self.shards.values().flat_map(|shard| &shard.waiting);
+        let all = waiting.chain(self.writing.iter().map(|((_, hour), waiting)| (hour, waiting)));
+        all.filter(|(_, waiting)| waiting.postponed.is_none())
+            .map(|(hour, waiting)| (*hour, waiting.since_ms))
+    }
+
     fn postponed(&self) -> impl Iterator<Item = &Postponed> {
         let waiting = self.shards.values().flat_map(|shard| shard.waiting.values());
         let all = waiting.chain(self.writing.values());

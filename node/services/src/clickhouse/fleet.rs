@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::services::Exports;
+use tallymesh_protocol::hash::text_hash;
 
 use crate::config::ClickHouse;
 
@@ -13,7 +14,9 @@ use crate::config::ClickHouse;
 pub fn announce(router: &ShardRouter, config: &ClickHouse) {
     let rollups = !config.url.is_empty();
     let (events, minutes) = (rollups && config.events, Some(rollups && config.minutes));
-    router.services().say_exports(Exports { rollups, events, minutes });
+    // URLs are not compared, because each node may have its own way to the same servers.
+    let database = rollups.then(|| text_hash(config.database.as_bytes()));
+    router.services().say_exports(Exports { rollups, events, minutes, database });
 }
 
 /// Whether any member of a fleet is known to export. False on a single node.
@@ -21,13 +24,26 @@ pub fn has_exporter(router: &ShardRouter) -> bool {
     by_node(router).values().any(|exports| exports.rollups)
 }
 
-/// A message about each node that exports less than another one, for `/health`.
+/// Whether members are known to export to different databases.
+pub(super) fn databases_differ(router: &ShardRouter) -> bool {
+    by_database(&by_node(router)).len() > 1
+}
+
+/// Messages about nodes that export less than others, or to another database, for `/health`.
 pub fn warnings(router: &ShardRouter) -> Vec<String> {
     let nodes = by_node(router);
     let rollups = nodes.values().any(|exports| exports.rollups);
     let events = nodes.values().any(|exports| exports.events);
     let minutes = nodes.values().any(|exports| exports.minutes == Some(true));
     let mut warnings = Vec::new();
+    let groups = by_database(&nodes);
+    if groups.len() > 1 {
+        warnings.push(format!(
+            "clickhouse.database differs between nodes ({}): each database lacks the shards that \
+             the other nodes lead; set the same one on all nodes",
+            groups.join(" / ")
+        ));
+    }
     for (name, exports) in nodes {
         if rollups && !exports.rollups {
             warnings.push(format!(
@@ -52,4 +68,17 @@ pub fn warnings(router: &ShardRouter) -> Vec<String> {
 
 fn by_node(router: &ShardRouter) -> BTreeMap<String, Exports> {
     router.cluster().map(|cluster| cluster.exports()).unwrap_or_default()
+}
+
+/// For each database, the names of the nodes that export to it, as a list for people to read.
+fn by_database(nodes: &BTreeMap<String, Exports>) -> Vec<String> {
+    let mut names: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
+    for (name, exports) in nodes {
+        if let Some(database) = exports.database {
+            names.entry(database).or_default().push(name);
+        }
+    }
+    let mut groups = Vec::from_iter(names.values().map(|names| names.join(", ")));
+    groups.sort_unstable();
+    groups
 }

@@ -66,6 +66,61 @@ async fn events_that_expire_while_clickhouse_is_away_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rollups_that_expire_while_clickhouse_is_away_are_a_warning_for_a_day() {
+    const LOST: &str = "some hours may be missing or too low in ClickHouse";
+    const PENDING: &str = "tallymesh_clickhouse_pending_changes";
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut clickhouse = TestServer::start(dir.path()).await;
+    let server = Server::new(&clickhouse.target("analytics"));
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node = TestNode::start_on(machine, |config| {
+        config.cluster.shards = 1;
+        (config.clickhouse.url, config.clickhouse.open_every) = (clickhouse.url(), Period::ms(500));
+    })
+    .await;
+    node.set(json!({"retention.minute": "6h", "retention.hour": "6h"})).await;
+    let send = async |id: &str| {
+        let now_ms = node.node().app().now_ms();
+        let event = json!({"event_id": id, "event": "buy", "timestamp": now_ms});
+        assert!(node.post_json("/v1/events", &event).await.is_ok());
+    };
+    send("1").await;
+    until_number(&server, "SELECT sum(events) FROM analytics.metrics_daily", 1).await;
+    node.until(PENDING, |hours| hours == 0.0).await;
+
+    clickhouse.kill();
+    send("2").await;
+    node.until(PENDING, |hours| hours > 0.0).await;
+    until_warning(&node, &["cannot export rollups"]).await;
+    assert!(!warnings(&node).await.contains(LOST));
+    clock.advance(7 * HOUR_MS);
+    until_warning(&node, &[LOST, "`retention.hour`"]).await;
+
+    clickhouse.restart().await;
+    node.until(PENDING, |hours| hours == 0.0).await;
+    assert!(warnings(&node).await.contains(LOST));
+    clock.advance(DAY_MS);
+    assert!(!warnings(&node).await.contains(LOST));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_longer_exception_hides_no_warning_and_a_shorter_one_causes_none() {
+    let node = TestNode::start_with(with_events("http://127.0.0.1:1".to_owned())).await;
+    node.set(json!({"retention.raw": "1d", "retention.minute": "1d", "retention.hour": "1d",
+        "retention.day": "1d", "retention.metrics": r#"{ buy = { day = "1y", raw = "9d" } }"#}))
+        .await;
+    until_warning(&node, &["lacks the last events of each day", "some of them 1d after"]).await;
+
+    node.set(json!({"retention.raw": "0s", "retention.day": "2d",
+        "retention.metrics": r#"{ buy = { raw = "9d" }, debug = { day = "1h" } }"#}))
+        .await;
+    until_warning(&node, &["until they expire, 9d after their arrival"]).await;
+    let told = warnings(&node).await;
+    assert!(!told.contains("lacks the last") && !told.contains("no raw events"), "{told}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_retention_that_is_too_short_for_the_export_is_a_warning() {
     let dir = tempfile::tempdir().expect("a directory");
     let clickhouse = TestServer::start(dir.path()).await;
@@ -96,4 +151,6 @@ async fn events_that_are_not_meant_to_be_kept_are_not_missed() {
         until_number(&server, SENT_BELOW, sent.unsigned_abs()).await;
     }
     assert_eq!(node.metric(EXPIRED).await, 0.0);
+    let names = "SELECT uniqExact(event) FROM analytics.tallymesh_events";
+    until_number(&server, names, 1).await;
 }

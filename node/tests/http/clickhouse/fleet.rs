@@ -4,13 +4,17 @@ use serde_json::json;
 use tallymesh_clickhouse::server::Server;
 use tallymesh_clickhouse::test_server::TestServer;
 use tallymesh_node::boot::Machine;
+use tallymesh_node::config::units::Keep;
 use tallymesh_protocol::query::audit::Layer;
 
-use super::history::{EVENTS, until_number, with_events};
+use super::events;
+use super::history::{EVENTS, until_number, until_warning, with_events};
 use crate::http::admin::fleet::{fleet_with, stop};
 use crate::http::harness::{TestNode, in_time, pause};
 
-/// Waits until the warnings about missing settings are exactly these, up to their colons.
+const DIFFERS: &str = "clickhouse.database differs";
+
+/// Waits until the warnings about settings that differ are exactly these, up to their colons.
 async fn until_warned(node: &TestNode, expected: &[&str]) {
     in_time("warnings about settings", async {
         loop {
@@ -18,7 +22,7 @@ async fn until_warned(node: &TestNode, expected: &[&str]) {
             let warnings = health["warnings"].as_array().into_iter().flatten();
             let found: Vec<&str> = warnings
                 .filter_map(|warning| warning.as_str()?.split(':').next())
-                .filter(|start| start.contains("lacks clickhouse."))
+                .filter(|start| start.contains("lacks clickhouse.") || start.starts_with(DIFFERS))
                 .collect();
             if found == expected {
                 return;
@@ -105,5 +109,51 @@ async fn a_node_without_clickhouse_is_reported_and_queues_erasures_while_others_
     let left = server.ask::<(String,)>("SELECT user_id FROM analytics.events FINAL").await;
     assert_eq!(left, Ok(vec![("eve".to_owned(),)]));
     nodes[2].until("tallymesh_clickhouse_pending_erasures", |pending| pending == 0.0).await;
+    stop(&mut nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn different_databases_are_reported_and_erasures_wait_until_there_is_one() {
+    const PENDING: &str = "tallymesh_clickhouse_pending_erasures";
+    let dir = tempfile::tempdir().expect("a directory");
+    let clickhouse = TestServer::start(dir.path()).await;
+    let mut nodes = fleet_with(
+        |_| Machine::this_one(),
+        |at, config| {
+            config.clickhouse.url = clickhouse.url();
+            if at == 2 {
+                "other".clone_into(&mut config.clickhouse.database);
+            }
+            // The events have fixed dates in the past.
+            (config.retention.hour, config.retention.day) = (Keep::Forever, Keep::Forever);
+        },
+    )
+    .await;
+    for node in &nodes {
+        until_warned(node, &["clickhouse.database differs between nodes (n1, n2 / n3)"]).await;
+        assert_eq!(node.metric("tallymesh_clickhouse_up").await, 0.0);
+    }
+    assert_eq!(forget(&nodes[0], "ada").await, 1);
+    // Rollups wait as long for their batch as erasures do for their turn.
+    assert!(nodes[0].post_ndjson(events(0, 100)).await.is_ok());
+    in_time("an export", async {
+        for node in nodes.iter().cycle() {
+            if node.metric("tallymesh_clickhouse_last_write_timestamp_seconds").await > 0.0 {
+                return;
+            }
+            pause().await;
+        }
+    })
+    .await;
+    for node in &nodes {
+        until_warning(node, &["forgotten people may still be in ClickHouse until all nodes"]).await;
+        assert_eq!(node.metric(PENDING).await, 1.0);
+    }
+
+    nodes[2].restart_with(|config| "analytics".clone_into(&mut config.clickhouse.database)).await;
+    for node in &nodes {
+        until_warned(node, &[]).await;
+        node.until(PENDING, |pending| pending == 0.0).await;
+    }
     stop(&mut nodes).await;
 }

@@ -59,7 +59,10 @@ pub struct Cursor {
 
 impl Cursor {
     pub fn at(checkpoint: Checkpoint) -> Self {
-        Self { has_caught_up: checkpoint.next > 0, checkpoint, ..Self::default() }
+        // The checkpoint does not say whether the first export is over. While that reads files, its
+        // gap begins at 0, and while it reads only new events, it leaves `files_below` at 0.
+        let has_caught_up = checkpoint.gap.start > 0 && checkpoint.files_below > 0;
+        Self { has_caught_up, checkpoint, ..Self::default() }
     }
 
     pub fn checkpoint(&self) -> &Checkpoint {

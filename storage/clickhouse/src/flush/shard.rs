@@ -103,6 +103,9 @@ impl Shard {
                 let held = held.get_mut();
                 if new.postponed.is_some() {
                     (held.postponed, held.since_ms) = (new.postponed, new.since_ms);
+                } else if held.postponed.is_none() {
+                    // An hour whose write has failed may have changed again meanwhile.
+                    held.since_ms = held.since_ms.min(new.since_ms);
                 }
                 held.after = held.after.min(new.after);
                 held.at_once = (held.at_once || new.at_once) && held.postponed.is_none();

@@ -281,6 +281,26 @@ fn a_failed_comparison_is_reported_and_continues_later() {
 }
 
 #[test]
+fn an_hour_that_changes_during_a_failed_write_has_waited_since_its_first_change() {
+    let mut flusher = Flusher::new(Options { open_every_ms: 600_000, compare_every_ms: i64::MAX });
+    let hour = MetricHour { metric: 0, hour_ms: 0 };
+    let changed = |since, until| {
+        let hours = vec![Wanted { hour, keys: None }];
+        let changes = Changes { until, everything: false, closed_ms: HOUR_MS, hours };
+        Input::Changed { shard: ShardId(0), since, changes: Some(changes) }
+    };
+    flusher.step(Input::LedShards(vec![ShardId(0)]), 0);
+    flusher.step(Input::Progress(Ok(vec![(ShardId(0), Known::UpTo(5))])), 0);
+    flusher.step(changed(5, 10), 1_000);
+    flusher.step(Input::Tick, 3_000);
+    flusher.step(changed(10, 12), 4_000);
+    assert_eq!(Vec::from_iter(flusher.unwritten()), [(hour, 4_000), (hour, 1_000)]);
+    flusher.step(Input::Written(Err(failure(true))), 5_000);
+    assert_eq!(Vec::from_iter(flusher.unwritten()), [(hour, 1_000)]);
+    assert_eq!(flusher.status(5_000).due_since_ms, Some(1_000));
+}
+
+#[test]
 fn a_returning_shard_reports_no_state_before_its_position_is_known() {
     let mut flusher = Flusher::new(Options { open_every_ms: 600_000, compare_every_ms: i64::MAX });
     let changed = |since, until, hour_ms| {

@@ -14,7 +14,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::HOUR_MS;
 
-use crate::clickhouse::{Export, explain};
+use crate::clickhouse::{Export, explain, fleet};
 
 /// The document kind under which erasures wait.
 const KIND: &str = "erasures";
@@ -115,6 +115,9 @@ impl Export {
             agreed.state().documents.everywhere(KIND).map(|(.., of)| of.newest.at_ms).min()?;
         let waited_ms = self.clock.wall_ms() - oldest_ms;
         let why = match &self.deletions.erasing.failure() {
+            _ if fleet::databases_differ(&self.router) => {
+                "until all nodes have the same clickhouse.database".to_owned()
+            }
             Some(failure) => explain(failure),
             None if waited_ms < OVERDUE_MS => return None,
             None => format!("after {} h: see the leader of shard {IN_CHARGE}", waited_ms / HOUR_MS),
@@ -126,6 +129,10 @@ impl Export {
     pub(super) async fn erase_pending(&self) -> Result<(), Failure> {
         let _turn = self.deletions.turn.lock().await;
         if self.pending_erasures() == 0 || !self.led().contains(&IN_CHARGE) {
+            return Ok(());
+        }
+        // An erasure is carried out only once, and this database may not be the one that stays.
+        if fleet::databases_differ(&self.router) {
             return Ok(());
         }
         let agreed = self.router.agreed();

@@ -161,6 +161,20 @@ fn only_events_that_expire_before_they_are_sent_are_counted() {
     assert_eq!(expired(&world, 1, vec![]), 0, "an old file was rewritten, and has expired");
 }
 
+#[test]
+fn a_restart_does_not_end_the_first_export() {
+    for mut world in [World::default(), World::with_ten_files()] {
+        world.arrive(10);
+        world.round(5, 3, |_| false);
+        world.restart();
+        assert!(!world.cursor.misses_new_events());
+        world.full_round();
+        world.full_round();
+        world.restart();
+        assert!(world.cursor.misses_new_events());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
     #[test]
