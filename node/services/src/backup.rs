@@ -1,8 +1,8 @@
 //! Backups of the whole cluster in a directory or bucket, from which [`restore`] creates another
 //! cluster. A node makes them on request or on schedule. [`vault`] defines where the data is
-//! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` tries the
-//! configured place beforehand, [`copies`] finds single files for repairs, and [`erasures`] has
-//! the people and keys that a restore must not bring back.
+//! stored, [`writer`] writes it, and [`record`] tells all nodes about it. `probe` checks
+//! the configured place, [`copies`] finds single files for repairs, and [`erasures`] has the people
+//! and keys that a restore must not bring back.
 
 pub mod copies;
 pub mod erasures;
@@ -38,6 +38,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config;
 use crate::config::backup::{as_path, check_url};
+use crate::config::data_dir::resolved;
 use crate::lake::History;
 use crate::node::pause;
 use copies::LastIndex;
@@ -55,6 +56,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const RETRY_MS: i64 = 600_000;
 /// How long a node that stops tries to release journey rows. It tries again at its next start.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
+/// How long a request waits for the check of its place, whose file system may hang.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(5);
 /// Name of the task for which one node is chosen to make the scheduled backups.
 const DUTY: &str = "backups";
 
@@ -127,6 +130,8 @@ pub struct Backups {
     last_index: LastIndex,
     /// Why this node cannot use the configured place.
     unusable: Mutex<Option<String>>,
+    /// The [`Record::configured_ms`] of a backup that this node has not found at its `backup.url`.
+    lacking_ms: Mutex<Option<i64>>,
     /// Why it cannot write the [`erasures`].
     erasures_failure: Mutex<Option<String>>,
     /// Where it has made its last backup, since it was started.
@@ -148,6 +153,7 @@ impl Backups {
             opener: Opener::default(),
             last_index: LastIndex::default(),
             unusable: Mutex::default(),
+            lacking_ms: Mutex::default(),
             erasures_failure: Mutex::default(),
             last_url: Mutex::default(),
         }
@@ -158,13 +164,23 @@ impl Backups {
         &self.config.url
     }
 
+    /// Checks the place that a request names in `field`. One that does not answer passes, because
+    /// the work itself then fails.
+    ///
+    /// # Errors
+    /// 422 if that is no place for backups.
+    pub async fn check_requested(&self, url: &str, field: &'static str) -> Result<(), Problem> {
+        let checked = tokio::time::timeout(CHECK_TIME_MAX, self.check_place(url)).await;
+        checked
+            .unwrap_or(Ok(()))
+            .map_err(|why| Problem::new(ErrorCode::BadParameter, why).field(field))
+    }
+
     /// Starts a backup, and returns its number.
     ///
     /// # Errors
-    /// 422 naming what is wrong with the request; 409 if this node is already making a backup.
+    /// 409 if this node is already making a backup.
     pub fn begin(&self, order: Order) -> Result<u64, Problem> {
-        self.check_place(&order.url)
-            .map_err(|why| Problem::new(ErrorCode::BadParameter, why).field("url"))?;
         let mut jobs = self.jobs.lock();
         if jobs.running.is_some() {
             return Err(Problem::new(
@@ -187,7 +203,7 @@ impl Backups {
         Ok(number)
     }
 
-    fn check_place(&self, url: &str) -> Result<(), String> {
+    async fn check_place(&self, url: &str) -> Result<(), String> {
         check_url(url)?;
         let Some(path) = as_path(url) else { return Ok(()) };
         if !path.is_absolute() {
@@ -196,12 +212,12 @@ impl Backups {
                 "write an absolute path: the node {node} opens it on its own machine"
             ));
         }
-        let own = std::path::absolute(&self.data_dir).unwrap_or_else(|_| self.data_dir.clone());
-        if path.starts_with(&own) {
+        let (path, data_dir) = (path.to_owned(), self.data_dir.clone());
+        let is_inside = move |_: &str| Ok(resolved(&path).starts_with(resolved(&data_dir)));
+        if self.opener.run(url, is_inside).await? {
             return Err(format!(
-                "{} is in the data directory of the node, and would be lost with it: choose \
-                 another place",
-                path.display()
+                "{url} is in the data directory of the node, and would be lost with it: choose \
+                 another place"
             ));
         }
         Ok(())
@@ -223,6 +239,7 @@ impl Backups {
     /// Makes requested and scheduled backups until the node stops.
     pub async fn run(self: Arc<Self>, mut context: Context) {
         let _probe = AbortOnDropHandle::new(tokio::spawn(self.clone().probe_until_usable()));
+        let _search = AbortOnDropHandle::new(tokio::spawn(self.clone().keep_finding_backups()));
         let _erasures = AbortOnDropHandle::new(tokio::spawn(self.clone().keep_writing_erasures()));
         self.jobs.lock().forget_interrupted();
         // The result of a backup that the record still shows as running.
@@ -246,7 +263,7 @@ impl Backups {
             }
             self.last_index.drop_if_idle();
             if self.is_due() {
-                // A requested backup may have started first. The probe reports an invalid place.
+                // A requested backup may have started first.
                 let _ = self.begin(Order {
                     url: self.config.url.clone(),
                     keep: None,
@@ -348,9 +365,20 @@ impl Backups {
             (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
         let lasts = |since_ms: i64, pause_ms| pause::lasts(since_ms + pause_ms, pause_ms, now_ms);
         let is_recent = record.configured_ms().is_some_and(|made_ms| lasts(made_ms, every_ms));
+        let is_recent = is_recent && !self.has_new_place(&record);
         let has_rest =
             record.failure.is_some_and(|failure| lasts(failure.at_ms, RETRY_MS.min(every_ms)));
         !has_rest && !is_recent
+    }
+
+    /// Whether `backup.url` seems to have changed since the last backup, and so needs one at once.
+    fn has_new_place(&self, record: &Record) -> bool {
+        // The same directory is probably not mounted, and a backup would fill the disk below it.
+        let is_same =
+            |last: &Made| as_path(&last.place).is_some() && self.is_configured(&last.place);
+        // Otherwise a place whose listings are late would get one backup after another.
+        let has_written = self.last_url.lock().as_ref().is_some_and(|url| self.is_configured(url));
+        self.lacking(record).is_some() && !has_written && !record.last.as_ref().is_some_and(is_same)
     }
 
     /// Makes this the cluster's only running backup.
@@ -423,6 +451,7 @@ impl Backups {
     ) -> Result<(Made, usize, Option<String>), String> {
         let clock = self.router.clock();
         let began = clock.monotonic();
+        self.check_place(&order.url).await?;
         let place = self.opener.open(&order.url).await?;
         let seal = Seal::read(&self.config.key_file)?;
         let is_encrypted = seal.is_some();
@@ -516,18 +545,34 @@ impl Backups {
         };
         let archived = vault.archive_warning(&manifest, &writer.into_pieces()).await;
         let of_erasures = self.tidy_erasures(&place, removed > 0).await;
-        let warnings = archived.into_iter().chain(warning).chain(of_erasures);
-        let warning = warnings.reduce(|one, other| format!("{one}; {other}"));
+        let join = |one: String, other: String| format!("{one}; {other}");
+        let lasting = archived.into_iter().chain(warning).chain(of_erasures).reduce(join);
+        let gone = self.warn_if_last_is_gone(place.name(), &others);
+        let warning = gone.into_iter().chain(lasting.clone()).reduce(join);
         Ok((
             Made {
                 missing_files: manifest.missing().count() as u64,
                 lacks_rows: manifest.lost_row_times().is_some(),
-                warning: warning.clone(),
+                // Backups in any other place may have been moved away on purpose.
+                warning: if self.is_configured(&order.url) { warning.clone() } else { lasting },
                 ..made(manifest.id.clone(), manifest.events(), manifest.bytes(), manifest.new_bytes)
             },
             removed,
             warning,
         ))
+    }
+
+    /// Warns if the previous backup went to this place, and is not among its `ids`. A directory
+    /// whose volume is not mounted takes a backup like any other.
+    fn warn_if_last_is_gone(&self, place: &str, ids: &[String]) -> Option<String> {
+        let last = self.record().last.filter(|last| last.place == place && !ids.contains(&last.id));
+        let Made { id, node, .. } = last?;
+        let warning = format!(
+            "the previous backup, {id} of node {node}, is no longer in {place}: check that the \
+             place is mounted, and that all nodes share it"
+        );
+        tracing::warn!(warning, "a backup may have gone to the wrong disk");
+        Some(warning)
     }
 
     /// Like [`Vault::prune`], unless that might delete the last intact backup.

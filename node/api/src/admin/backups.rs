@@ -262,6 +262,7 @@ async fn begin_backup(
         .field("url")
         .into());
     }
+    app.backups.check_requested(&url, "url").await?;
     app.backups.begin(Order { url, keep: Some(keep), dry_run, allow_missing })?;
     Ok(shown(&app))
 }

@@ -50,8 +50,8 @@ pub fn check_new(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The absolute path, with links followed as far as it exists.
-fn resolved(path: &Path) -> PathBuf {
+/// The absolute path, with links followed as far as it exists. Blocks on the file system.
+pub fn resolved(path: &Path) -> PathBuf {
     let mut so_far = PathBuf::new();
     for part in &std::path::absolute(path).unwrap_or_default() {
         if part == ".." {

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::raw::NeededRaw;
 use tallymesh_storage::shard::backup::SnapshotContents;
@@ -20,7 +20,7 @@ use super::Backups;
 use super::manifest::{Manifest, Piece, SavedFile};
 use super::record::Made;
 use super::seal::Seal;
-use super::vault::{Vault, list};
+use super::vault::{Listed, Vault, list};
 use crate::config::backup::as_path;
 use crate::lake::unreadable_files::{BackupCopies, Wanted};
 
@@ -30,6 +30,8 @@ const INDEX_IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 const FAILED_INDEX_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of backups to search, from the newest one back.
 const BACKUPS_MAX: usize = 100;
+/// Maximum number of other clusters whose backups are searched, since each needs an index.
+const CLUSTERS_MAX: usize = 8;
 /// Number of unreadable backups, or copies of a file, after which the others are not tried.
 const FAILURES_MAX: usize = 3;
 /// How the names of files of raw events begin, among those of a snapshot.
@@ -85,7 +87,7 @@ impl RawSnapshot {
     }
 }
 
-/// The history files of the newest backups in a place.
+/// The history files of a cluster's newest backups in a place.
 #[derive(Default)]
 struct Index {
     url: String,
@@ -207,19 +209,20 @@ impl Index {
     }
 }
 
-/// The index that was used last, and when.
+/// The index that was used last for each cluster, and when.
 #[derive(Default)]
-pub(super) struct LastIndex(Mutex<Option<(Arc<Index>, Instant)>>);
+pub(super) struct LastIndex(Mutex<BTreeMap<String, (Arc<Index>, Instant)>>);
 
 impl LastIndex {
     pub(super) fn drop_if_idle(&self) {
-        self.0.lock().take_if(|(_, used)| used.elapsed() > INDEX_IDLE_TIME_MAX);
+        self.0.lock().retain(|_, (_, used)| used.elapsed() <= INDEX_IDLE_TIME_MAX);
     }
 
     /// Returns an index of at least these backups, which are the newest ones.
     async fn of(&self, vault: &Vault<'_>, url: &str, ids: &[String]) -> Arc<Index> {
         let is_valid = |(of, _): &(Arc<Index>, _)| of.url == url && of.ids.ends_with(ids);
-        let last = self.0.lock().take().filter(is_valid);
+        let (_, cluster) = vault.location();
+        let last = self.0.lock().remove(cluster).filter(is_valid);
         let (index, used) = match last {
             // One with a failure is not used for long, because that may have passed.
             Some((index, read))
@@ -230,7 +233,7 @@ impl LastIndex {
             Some((index, _)) if index.unread.is_none() => (index, Instant::now()),
             _ => (Arc::new(Index::read(vault, url, ids).await), Instant::now()),
         };
-        *self.0.lock() = Some((index.clone(), used));
+        self.0.lock().insert(cluster.to_owned(), (index.clone(), used));
         index
     }
 }
@@ -248,10 +251,9 @@ impl Backups {
     ///
     /// # Errors
     /// 422 if that is no place for backups.
-    pub fn copies<'a>(&'a self, named: Option<&'a str>) -> Result<Copies<'a>, Problem> {
+    pub async fn copies<'a>(&'a self, named: Option<&'a str>) -> Result<Copies<'a>, Problem> {
         if let Some(url) = named.filter(|url| !url.is_empty()) {
-            self.check_place(url)
-                .map_err(|why| Problem::new(ErrorCode::BadParameter, why).field("backup"))?;
+            self.check_requested(url, "backup").await?;
         }
         Ok(Copies { backups: self, named })
     }
@@ -280,31 +282,33 @@ impl Copies<'_> {
             return Ok(None);
         }
         let place = opener.open_existing(&url).await?;
-        let all = list(&place).await?;
-        // A restored cluster has another id, but the files of the one whose backups are there.
-        let own = all.iter().find(|of| of.cluster == router.cluster_id());
-        let cluster = own.or(all.last()).map_or(router.cluster_id(), |of| &of.cluster);
-        let vault = Vault::new(&place, cluster).with_key(Seal::read(&config.key_file)?);
-        let ids = all.iter().filter(|of| of.cluster == cluster).map(|of| of.id.clone());
-        let ids = Vec::from_iter(ids);
+        let clusters = to_search(list(&place).await?, router.cluster_id());
+        let seal = Seal::read(&config.key_file)?;
         let mut doubt = None;
         // The newest backup usually has it. It does not if the file was lost before, or if the
         // cluster was restored from an older one.
         for newest in [1, BACKUPS_MAX] {
-            let index = last_index.of(&vault, &url, &ids[ids.len().saturating_sub(newest)..]).await;
-            match index.find(&vault, shard, file).await {
-                Ok(None) => doubt.clone_from(&index.unread),
-                Ok(copy) => return Ok(copy),
-                Err(why) => doubt = Some(why),
+            doubt = (clusters.len() > CLUSTERS_MAX).then(|| {
+                format!("only {CLUSTERS_MAX} of the clusters in {} are searched", place.name())
+            });
+            for (cluster, ids) in &clusters[..clusters.len().min(CLUSTERS_MAX)] {
+                let vault = Vault::new(&place, cluster).with_key(seal.clone());
+                let ids = &ids[ids.len().saturating_sub(newest)..];
+                let index = last_index.of(&vault, &url, ids).await;
+                match index.find(&vault, shard, file).await {
+                    Ok(None) => doubt = doubt.or_else(|| index.unread.clone()),
+                    Ok(copy) => return Ok(copy),
+                    Err(why) => doubt = Some(why),
+                }
             }
         }
         match self.backups.record().last {
-            _ if self.named.is_some() && ids.is_empty() => {
+            _ if self.named.is_some() && clusters.is_empty() => {
                 Err(format!("{} has no backups", place.name()))
             }
             // A volume may not be mounted, or each node may have a directory of that name.
             Some(Made { id, place: there, node, .. })
-                if self.named.is_none() && !ids.contains(&id) =>
+                if self.named.is_none() && !clusters.iter().any(|(_, ids)| ids.contains(&id)) =>
             {
                 Err(format!(
                     "the last one, which {node} wrote to {there}, is not in {} as this node sees it",
@@ -314,6 +318,22 @@ impl Copies<'_> {
             _ => doubt.map_or(Ok(None), Err),
         }
     }
+}
+
+/// The clusters whose backups may have a file, with the ids of these, the oldest first. A restored
+/// cluster has the files of another, but only its log of changes says of which. So until it has
+/// backups of its own, that is all of them, beginning with the one that made the newest.
+fn to_search(mut all: Vec<Listed>, own: &str) -> Vec<(String, Vec<String>)> {
+    if all.iter().any(|of| of.cluster == own) {
+        all.retain(|of| of.cluster == own);
+    }
+    let mut clusters = BTreeMap::<String, Vec<String>>::new();
+    for Listed { id, cluster } in all {
+        clusters.entry(cluster).or_default().push(id);
+    }
+    let mut clusters = Vec::from_iter(clusters);
+    clusters.sort_by(|(_, one), (_, other)| other.last().cmp(&one.last()));
+    clusters
 }
 
 /// Joins pieces. `None` if one is missing or damaged.

@@ -38,7 +38,8 @@ pub struct Made {
     /// Whether its place is another than `backup.url`. Then it does not replace a scheduled one.
     #[serde(default)]
     pub is_elsewhere: bool,
-    /// Why old backups were not deleted afterwards, or what would delay a restore.
+    /// Why old backups were not deleted afterwards, what would delay a restore, or that the one
+    /// before it is gone.
     #[serde(default, rename = "prune_warning")]
     pub warning: Option<String>,
 }
@@ -92,7 +93,8 @@ impl Record {
         Self::at(state).1
     }
 
-    /// When the newest backup at `backup.url` started, in UTC milliseconds.
+    /// When the newest backup at `backup.url` started, in UTC milliseconds. That is the setting
+    /// which its node had then, so this node may not find it.
     pub(super) fn configured_ms(&self) -> Option<i64> {
         let last = self.last.as_ref().filter(|last| !last.is_elsewhere);
         last.map(|last| last.made_ms).or(self.earlier_ms)

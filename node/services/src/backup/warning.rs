@@ -17,7 +17,7 @@ impl Backups {
     pub fn warning(&self) -> Option<String> {
         let (record, now_ms) =
             (Record::of(self.router.agreed().state()), self.router.clock().wall_ms());
-        if let Some(failure) = record.failure {
+        if let Some(failure) = &record.failure {
             return Some(format!(
                 "the backup of {} failed: {}",
                 rfc3339(failure.at_ms),
@@ -48,6 +48,14 @@ impl Backups {
             return Some(format!(
                 "a restore may bring back forgotten people or revoked keys, because this node \
                  cannot record them at `backup.url`: {why}"
+            ));
+        }
+        if let Some(made_ms) = self.lacking(&record) {
+            return Some(format!(
+                "`backup.url` lacks the backup of {}, so forgotten people and revoked keys may go \
+                 unrecorded: make a backup if the setting is new, or else check that the place is \
+                 mounted, and that all nodes share it",
+                rfc3339(made_ms)
             ));
         }
         let last = record.last?;

@@ -325,3 +325,25 @@ async fn a_backup_to_another_place_does_not_stand_in_for_the_scheduled_one() {
     assert!(!backups.is_due(), "the scheduled one is not forgotten");
     backups.router.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_place_that_lacks_the_last_backup_gets_one_early_only_once_and_only_if_it_is_new() {
+    let (backups, _dir) = start_with(|config| {
+        (config.backup.url, config.backup.every) = ("/new".to_owned(), Period::days(1));
+    })
+    .await;
+    let made_ms = backups.router.clock().wall_ms();
+    for (place, is_lacking, last_url, is_due) in [
+        ("/old", false, None, false),
+        ("/old", true, None, true),
+        ("/old", true, Some("/new"), false),
+        ("/new", true, None, false),
+    ] {
+        let made = Made { made_ms, place: place.to_owned(), ..Made::default() };
+        record::end(&backups.router, &backups.node, made_ms, Ok(&made)).await.expect("recorded");
+        *backups.lacking_ms.lock() = is_lacking.then_some(made_ms);
+        *backups.last_url.lock() = last_url.map(str::to_owned);
+        assert_eq!(backups.is_due(), is_due, "{place}, {is_lacking}, {last_url:?}");
+    }
+    backups.router.shutdown().await;
+}

@@ -177,9 +177,15 @@ async fn requests_wait_for_a_place_that_is_away_even_if_their_orders_are_gone() 
     assert_eq!(removed, Ok(true));
     drop(router);
     assert_eq!(node.get("/v1/events/deletions").await.body["data"], json!([]));
-    node.until("tallymesh_backup_up", |up| up == 0.0).await;
-    let warnings = node.get("/health").await.body["warnings"].to_string();
-    assert!(warnings.contains("may bring back forgotten people"), "{warnings}");
+    // The node may warn of the missing backup first.
+    let warnings = async || node.get("/health").await.body["warnings"].to_string();
+    in_time("the warning", async {
+        while !warnings().await.contains("may bring back forgotten people") {
+            pause().await;
+        }
+    })
+    .await;
+    assert_eq!(node.metric("tallymesh_backup_up").await, 0.0);
 
     std::fs::rename(&away, &place).expect("moves");
     node.until("tallymesh_backup_up", |up| up == 1.0).await;

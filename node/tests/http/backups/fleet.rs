@@ -89,6 +89,25 @@ async fn a_node_without_keep_follows_the_last_scheduled_backup() {
     stop(&mut nodes).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_does_not_share_the_place_of_the_backups_says_so() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut nodes = fleet_with(
+        |_| Machine::this_one(),
+        |at, config| {
+            let place = dir.path().join(if at == 2 { "own" } else { "shared" });
+            (config.cluster.shards, config.backup.url) = (1, place.display().to_string());
+        },
+    )
+    .await;
+    back_up(&nodes[0], json!({})).await;
+    nodes[2].until("tallymesh_backup_up", |up| up == 0.0).await;
+    let warnings = nodes[2].get("/health").await.body["warnings"].to_string();
+    assert!(warnings.contains("that all nodes share it"), "{warnings}");
+    assert_eq!(nodes[1].metric("tallymesh_backup_up").await, 1.0);
+    stop(&mut nodes).await;
+}
+
 async fn misses_first_backup(node: &TestNode) -> bool {
     node.get("/health").await.body["warnings"].to_string().contains("none has been made")
 }

@@ -151,6 +151,9 @@ async fn files_beside_the_shards_come_back_from_an_older_backup_also_in_a_restor
         .for_each(|of| of.files.retain(|of| !of.file.name.starts_with("rollups-")));
     later.id = "2999-01-01T00-00-00Z".to_owned();
     vault.write(&later).await.expect("writes");
+    // Another cluster in the same place has made the newest backup.
+    later.id = "2999-02-01T00-00-00Z".to_owned();
+    Vault::new(&place, "other").write(&later).await.expect("writes");
     // More than a search would pass if they counted as failures.
     for day in 1..=4 {
         let name = format!("backups/{}/2998-01-0{day}T00-00-00Z.json", made.cluster);

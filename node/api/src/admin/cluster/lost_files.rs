@@ -98,7 +98,7 @@ pub async fn repair_file(
     progress: &Mutex<RepairProgress>,
 ) -> Result<Repaired, Problem> {
     let (file, skip_rebuild) = (&request.file, request.skip_rebuild);
-    let backups = app.backups.copies(request.backup.as_deref())?;
+    let backups = app.backups.copies(request.backup.as_deref()).await?;
     let order = RepairOrder { by, give_up, skip_rebuild, backups: &backups, progress };
     Box::pin(app.tables.history().repair(&app.router, file, order)).await?.ok_or_else(|| {
         let shown: String = file.chars().take(200).collect();
