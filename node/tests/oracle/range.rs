@@ -147,11 +147,18 @@ impl Reading {
         let read_to = if end == from { current.from } else { kept.near(end) }.max(read_from);
         let mut rounded = read_from != first || (!is_running && read_to != end);
         let Some(width) = width else {
+            // Hours or days that are a tenth off both ranges in length are not compared.
+            let differs = |length: i64| (read_to - read_from - length).abs() * 10 > length;
+            let is_unlike = kept.unit(first) > MINUTE
+                && read_from < read_to
+                && differs(end - first)
+                && differs(current.to.min(kept.now) - current.from);
+            let read_to = if is_unlike { read_from } else { read_to };
             let read = Some((read_from, read_to)).filter(|_| read_from < read_to);
             return Ok(Self {
                 from: read_from,
                 to: read_to,
-                rounded,
+                rounded: rounded || is_unlike,
                 steps: vec![(read_from, read)],
             });
         };

@@ -126,6 +126,12 @@ pub fn nearest_kept(range: TimeRange, retention: Retention, now_ms: i64) -> Time
     StoredFrom::new(retention, now_ms).nearest_range(range)
 }
 
+/// Whether the range that is read is more than a tenth longer or shorter than the one asked for.
+/// Its values then cannot be held against a limit, or against those of another range.
+pub fn is_distorted(read: TimeRange, asked_ms: i64) -> bool {
+    (read.length_ms() - asked_ms).abs() > asked_ms / 10
+}
+
 /// Time from which minute windows are stored.
 pub fn minutes_from(retention: Retention, now_ms: i64) -> i64 {
     StoredFrom::new(retention, now_ms).minute_from

@@ -11,7 +11,7 @@ use tallymesh_protocol::alert::{Batch, Group, IncompleteLook, Look, Part, Seen, 
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::merge::{Merged, value_of};
-use tallymesh_protocol::query::plan::nearest_kept;
+use tallymesh_protocol::query::plan::{days_from, is_distorted, nearest_kept};
 use tallymesh_protocol::query::request::{
     Aggregate, MetricQuery, MetricSelector, Partial, ScanPlan, Slice, TimeRange,
 };
@@ -43,6 +43,20 @@ impl Minutes {
     /// The end of the minute at this position, UTC milliseconds.
     pub fn end_ms(self, minute: usize) -> i64 {
         self.from_ms + MINUTE_MS + minute as i64 * self.step_ms
+    }
+
+    /// The runs of closed minutes for which the time range at the position `look` has expired.
+    fn expired(self, look: usize, has_expired: impl Fn(usize) -> bool) -> Vec<IncompleteLook> {
+        let mut runs: Vec<IncompleteLook> = Vec::new();
+        let closed = 0..self.count.saturating_sub(self.open);
+        for minute in closed.filter(|minute| has_expired(*minute)) {
+            let ends = self.end_ms(minute)..self.end_ms(minute + 1);
+            match runs.last_mut() {
+                Some(run) if run.ends.end == ends.start => run.ends.end = ends.end,
+                _ => runs.push(IncompleteLook { metric: None, look, ends }),
+            }
+        }
+        runs
     }
 
     fn batch(self, series: Vec<Series>, incomplete: Vec<IncompleteLook>) -> Batch {
@@ -142,8 +156,15 @@ pub async fn read(
         let queries = if look.of == Part::Per { terms.per.as_slice() } else { &figures[..] };
         queries.iter().map(move |query| (query.metric.as_str(), at, *look))
     });
-    let batch = minutes.batch(series, incomplete(run, &before, reads));
-    Ok(Found { batch, unknown: reader.unknown, warning: reader.warning, expired: None })
+    let mut incomplete = incomplete(run, &before, reads);
+    for look in 0..reader.looks.len() {
+        incomplete.extend(minutes.expired(look, |minute| reader.expiry(look, minute).is_some()));
+    }
+    let last = minutes.count.checked_sub(minutes.open + 1);
+    let why = (0..reader.looks.len()).find_map(|look| reader.expiry(look, last?));
+    let expired = why.map(|why| Problem::new(ErrorCode::GrainUnavailable, why));
+    let batch = minutes.batch(series, incomplete);
+    Ok(Found { batch, unknown: reader.unknown, warning: reader.warning, expired })
 }
 
 /// Finds the minutes for which time ranges (metric, position, range) read uncounted or lost time.
@@ -205,7 +226,7 @@ fn combine_figures(terms: &Terms, figures: &[MetricQuery], mut each: Vec<Groups>
 async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Result<Found, Problem> {
     let end_ms = |minute: usize| minutes.end_ms(minute);
     let before = run.service().agreed();
-    let Instants { series: found, warnings, reads, reads_lost, expired } =
+    let Instants { series: found, warnings, reads, reads_lost, distorted, expired } =
         promql_at(run, expression, (0..minutes.count).map(end_ms).collect()).await?;
     let bad = |detail: String| Problem::new(ErrorCode::BadParameter, detail).field("promql");
     if found.len() > ALERT_GROUPS_MAX {
@@ -234,6 +255,7 @@ async fn read_expression(run: &Run, expression: &str, minutes: Minutes) -> Resul
     let series = seen.into_iter().map(|(group, seen)| Series { group, seen }).collect();
     let of_metrics = reads.iter().map(|(metric, look)| (metric.as_str(), 0, *look));
     let mut incomplete = incomplete(run, &before, of_metrics);
+    incomplete.extend(minutes.expired(0, |minute| distorted[minute]));
     // Other rules fail if they read windows that were given up. An expression only warns.
     let after = run.service().agreed();
     for (_, times) in after.losses().windows_of(&run.caller().tenant).iter().filter(|_| reads_lost)
@@ -261,11 +283,52 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Returns the time range to read. If its minute windows have expired, it is extended to whole
-    /// hours.
-    fn window(&self, look: &Look, minute: usize) -> TimeRange {
-        let end_ms = self.minutes.end_ms(minute);
-        nearest_kept(self.terms.window(look, end_ms), self.kept, self.now_ms)
+    /// The time range at the position `look`. If its minute windows have expired, it is rounded to
+    /// whole hours or days.
+    fn rounded(&self, look: usize, minute: usize) -> TimeRange {
+        let asked = self.terms.window(&self.looks[look], self.minutes.end_ms(minute));
+        nearest_kept(asked, self.kept, self.now_ms)
+    }
+
+    /// Says what has expired, if the rule needs this time range and the stored windows cannot
+    /// provide it.
+    fn expiry(&self, look: usize, minute: usize) -> Option<&'static str> {
+        if !self.terms.needs(look) {
+            return None;
+        }
+        let window = self.rounded(look, minute);
+        if window.from_ms < days_from(self.kept, self.now_ms) {
+            return Some(
+                "the rule needs counts that have expired: look back less far, or raise \
+                 `retention.day`",
+            );
+        }
+        // A mean or a percentile does not grow with the range, and to wait would hide faults.
+        let query = &self.terms.query;
+        let is_average = query.formula.is_none()
+            && matches!(
+                query.aggregates.first(),
+                Some(Aggregate::Avg | Aggregate::Quantile { .. })
+            );
+        if is_average && window.from_ms < window.to_ms {
+            return None;
+        }
+        // A rule about a change leaves distorted ranges out, and may have another period to use.
+        let Look { from_ms, to_ms, .. } = self.looks[look];
+        (self.terms.history_ms() == 0 && is_distorted(window, from_ms - to_ms)).then_some(
+            "the rule needs counts by minute that have expired: raise `retention.minute`, or \
+             lower `windows.lateness`",
+        )
+    }
+
+    /// Returns the time range to read. It is empty if it has expired, because too high a count
+    /// would be taken for certain.
+    fn window(&self, look: usize, minute: usize) -> TimeRange {
+        let window = self.rounded(look, minute);
+        match self.expiry(look, minute) {
+            Some(_) => TimeRange { to_ms: window.from_ms, ..window },
+            None => window,
+        }
     }
 
     /// Fails if the shards have counted a metric that is no longer defined. Its events may still
@@ -305,12 +368,19 @@ impl Reader<'_> {
         // Ordered by time range, then by minute.
         let looked: Vec<TimeRange> = of_part
             .iter()
-            .flat_map(|look| {
-                (0..minutes.count).map(|minute| this.window(&this.looks[*look], minute))
-            })
+            .flat_map(|look| (0..minutes.count).map(|minute| this.window(*look, minute)))
             .collect();
-        let windows: Vec<TimeRange> =
-            looked.iter().copied().filter(|window| window.from_ms < window.to_ms).collect();
+        // Expired days count as empty, like the time before a metric's first event. Rules only
+        // compare with a period if there were events before it, so none is used in part.
+        let kept_from_ms = days_from(self.kept, self.now_ms);
+        let windows: Vec<TimeRange> = looked
+            .iter()
+            .map(|window| TimeRange { from_ms: window.from_ms.max(kept_from_ms), ..*window })
+            .filter(|window| window.from_ms < window.to_ms)
+            .collect();
+        if windows.is_empty() {
+            return Ok(Groups::new());
+        }
         let (prepared, gathered) =
             match self.run.windows(query.clone(), &windows, self.now_ms).await {
                 Ok(answered) => answered,
@@ -353,12 +423,9 @@ impl Reader<'_> {
             let mut of_group = vec![nothing(query); minutes.count * self.looks.len()];
             for (place, window) in looked.iter().enumerate() {
                 let (look, minute) = (of_part[place / minutes.count], place % minutes.count);
-                let (length_ms, asked_ms) = (
-                    window.to_ms - window.from_ms,
-                    self.looks[look].from_ms - self.looks[look].to_ms,
-                );
+                let asked_ms = self.looks[look].from_ms - self.looks[look].to_ms;
                 let at = minute * self.looks.len() + look;
-                let is_distorted = (length_ms - asked_ms).abs() * 10 > asked_ms;
+                let is_distorted = is_distorted(*window, asked_ms);
                 if terms.finds_its_limit() && is_distorted {
                     // The minute windows have expired, so the value is unknown, not zero.
                     of_group[at] = Seen::default();

@@ -22,7 +22,7 @@ use tallymesh_promql::series::{
 use tallymesh_promql::{Failure, Notes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
-use tallymesh_protocol::query::plan::{kept_around, plan_windows};
+use tallymesh_protocol::query::plan::{days_from, kept_around, plan_windows};
 use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
 use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 use tallymesh_protocol::retention::Retention;
@@ -51,6 +51,20 @@ struct LeafData {
     prepared: Arc<PreparedQuery>,
     gathered: Gathered,
     presence: LeafPresence,
+}
+
+impl LeafData {
+    /// Drops the windows that end before `kept_from_ms`, so that expired days are a gap and not 0.
+    /// Older counts that are still there stay: among all events, some may be kept for longer.
+    fn forget_before(&mut self, kept_from_ms: i64) {
+        let starts = &self.prepared.current.plan.starts;
+        let first = self.gathered.merged().cells.iter().map(|cell| cell.bucket as usize).min();
+        let first_ms = first.and_then(|bucket| starts.get(bucket).copied());
+        let known_from_ms = kept_from_ms.min(first_ms.unwrap_or(i64::MAX));
+        for window in &mut self.windows {
+            *window = window.filter(|window| window.to_ms > known_from_ms);
+        }
+    }
 }
 
 /// [`Presence`] with the data that it refers to.
@@ -96,6 +110,7 @@ async fn planned(text: String) -> Result<Plan, Failure> {
 /// Evaluates an expression within a query that is already running.
 async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes), Failure> {
     let Plan { root, leaves, mut notes } = plan;
+    let is_range_query = grid.step_ms.is_some();
     let (node, grid, is_samples) = match root {
         Root::Text(text) => return Ok((Outcome::Text(text), notes)),
         Root::Node(node) => (node, grid, false),
@@ -111,7 +126,12 @@ async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes)
         let is_tiled = leaf.range_ms.is_none() && grid.step_ms.is_some();
         let windows = in_kept_windows(&leaf, windows, is_tiled, retention, now_ms, &mut notes);
         let with_silent = !leaf.is_presence;
-        read.push(fetch(run, leaf, windows, with_silent, now_ms, &mut notes).await?);
+        let mut data = fetch(run, leaf, windows, with_silent, now_ms, &mut notes).await?;
+        if is_range_query && let Some(data) = &mut data {
+            let kept_from_ms = days_from(retention_of(run, [&data.leaf]), now_ms);
+            data.forget_before(kept_from_ms);
+        }
+        read.push(data);
     }
     let outcome = offload(move || {
         let mut samples_left = PROMQL_SAMPLES_MAX;

@@ -6,7 +6,18 @@ use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::time::Grain;
 
 use super::{MINUTE_MS, Receiver, node, save, send, until};
-use crate::http::harness::until_surveyed;
+use crate::http::harness::{TestNode, in_time, pause, until_surveyed};
+
+/// Like [`until`], but first waits for an outcome, because a rule without one is `ok`, too.
+async fn until_judged(node: &TestNode, name: &str, state: &str) -> Value {
+    in_time("an outcome", async {
+        while node.node().app().router.agreed().state().alerts.standing("default", name).is_none() {
+            pause().await;
+        }
+    })
+    .await;
+    until(node, name, state).await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_unusual_is_told_without_a_number_to_compare_with() {
@@ -233,6 +244,57 @@ async fn steady_events_do_not_rise_where_last_week_has_lost_its_minutes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rule_is_unknown_if_minutes_expire_before_they_are_judged() {
+    let node = node().await;
+    node.set(json!({"retention.minute": "1h", "windows.lateness": "2h"})).await;
+    send(&node, "a", 0..300, 1).await;
+    for (name, when) in [("none", "absent"), ("few", "< 3"), ("many", "> 20"), ("odd", "unusual")] {
+        let saved = save(&node, name, json!({"query": {"metric": "a"}, "when": when})).await;
+        assert!(saved["warnings"].to_string().contains("retention.minute"), "{saved}");
+        let alert = until(&node, name, "unknown").await;
+        assert!(alert["troubles"].to_string().contains("retention.minute"), "{alert}");
+    }
+    assert_eq!(node.get("/v1/incidents").await.body["data"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_rule_finds_no_incidents_in_minutes_that_have_expired() {
+    let node = node().await;
+    node.set(json!({"retention.minute": "3h"})).await;
+    send(&node, "a", 0..600, 1).await;
+    for (name, query, when) in [
+        ("none", json!({"metric": "a"}), "absent"),
+        ("few", json!({"metric": "a", "group_by": "country_code"}), "< 1"),
+        ("many", json!({"metric": "a"}), "> 20"),
+        ("promql", json!({"promql": "sum(increase(a[5m]))"}), "> 20"),
+    ] {
+        save(&node, name, json!({"query": query, "when": when})).await;
+        until_judged(&node, name, "ok").await;
+    }
+    assert_eq!(node.get("/v1/incidents").await.body["data"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn comparisons_with_the_past_use_the_days_that_are_kept() {
+    let node = node().await;
+    send(&node, "a", 70..130, 30).await;
+    for kept in ["30d", "5d"] {
+        node.set(json!({"retention.minute": kept, "retention.hour": kept, "retention.day": kept}))
+            .await;
+        let name = format!("unusual_{kept}");
+        save(&node, &name, json!({"query": {"metric": "a"}, "when": "unusual"})).await;
+        until(&node, &name, "firing").await;
+    }
+    // The same hours of last week have expired, but those of yesterday will do.
+    send(&node, "b", 0..1_700, 1).await;
+    save(&node, "hour", json!({"query": {"metric": "b"}, "when": "dropped > 20% hour"})).await;
+    until_judged(&node, "hour", "ok").await;
+    save(&node, "week", json!({"query": {"metric": "b"}, "when": "dropped > 20% week"})).await;
+    let alert = until(&node, "week", "unknown").await;
+    assert!(alert["troubles"].to_string().contains("retention.day"), "{alert}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn events_that_were_lost_with_nodes_are_no_drop() {
     let node = node().await;
     send(&node, "a", 0..60, 5).await;
@@ -275,6 +337,28 @@ async fn promql_only_waits_for_lost_windows_of_a_grain_that_it_reads() {
         save(&node, state, rule).await;
         until(&node, state, state).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promql_does_not_compare_five_minutes_with_a_whole_hour() {
+    let node = node().await;
+    node.set(json!({"retention.minute": "3d"})).await;
+    send(&node, "a", 0..300, 1).await;
+    send(&node, "a", 9_960..10_200, 1).await;
+    for (name, total, state) in [
+        ("minutes", "increase(a[5m] OFFSET)", "unknown"),
+        ("inner", "max_over_time(increase(a[5m])[10m:1m] OFFSET)", "unknown"),
+        ("hours", "increase(a[1h] OFFSET)", "ok"),
+        ("rates", "rate(a[5m] OFFSET)", "ok"),
+    ] {
+        let [now, then] = ["", " offset 1w"].map(|offset| total.replace(" OFFSET", offset));
+        let expression = format!("sum({now}) < 0.5 * sum({then})");
+        save(&node, name, json!({"query": {"promql": expression}})).await;
+        let alert = until_judged(&node, name, state).await;
+        let says_expired = alert["troubles"].to_string().contains("retention.minute");
+        assert_eq!(says_expired, state == "unknown", "{alert}");
+    }
+    assert_eq!(node.get("/v1/incidents").await.body["data"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

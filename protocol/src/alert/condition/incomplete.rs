@@ -10,7 +10,8 @@ use crate::query::request::Aggregate;
 /// The minutes for which one of a rule's time ranges may lack events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IncompleteLook {
-    /// The metric that was not defined yet. `None` if the events were lost with nodes.
+    /// The metric that was not defined yet. `None` if the events have expired, or were lost with
+    /// nodes.
     pub metric: Option<String>,
     /// The position of the time range in [`Terms::looks`].
     pub look: usize,
@@ -45,7 +46,7 @@ impl Terms {
 
     /// Whether the rule may have to wait while the time range at this position lacks events. The
     /// others only improve a verdict, or show that there were events.
-    pub(in crate::alert) fn needs(&self, look: usize) -> bool {
+    pub fn needs(&self, look: usize) -> bool {
         match self.condition {
             // The last of the earlier periods is the most recent one.
             Condition::Change { against, .. } => {

@@ -3,7 +3,7 @@
 
 use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
 
-use super::{QueryPlan, StoredFrom, scan, tile};
+use super::{QueryPlan, StoredFrom, is_distorted, scan, tile};
 use crate::error::{ErrorCode, Problem};
 use crate::query::request::{Compare, ScanPlan, StepWidth, TimeRange, Zone};
 use crate::retention::Retention;
@@ -71,9 +71,18 @@ pub fn plan_earlier(
     let covered_to_ms =
         if to_ms == asked.from_ms { current.range.from_ms } else { kept.nearest(to_ms) };
     let range = TimeRange { from_ms: covered_from_ms, to_ms: covered_to_ms.max(covered_from_ms) };
+    // A total of a whole hour is no counterpart for a quarter of one, unless the requested range
+    // was rounded alike.
+    let elapsed_ms = current.range.to_ms.min(now_ms) - current.range.from_ms;
+    let is_unlike = current.step.is_none()
+        && from_ms < kept.minute_from
+        && range.from_ms < range.to_ms
+        && is_distorted(range, to_ms - from_ms)
+        && is_distorted(range, elapsed_ms);
+    let range = if is_unlike { TimeRange { to_ms: range.from_ms, ..range } } else { range };
     let mut plan = QueryPlan {
         range,
-        rounded: range.from_ms != from_ms || (!is_cut && range.to_ms != to_ms),
+        rounded: is_unlike || range.from_ms != from_ms || (!is_cut && range.to_ms != to_ms),
         step: current.step,
         starts: vec![range.from_ms],
         scan: ScanPlan::default(),

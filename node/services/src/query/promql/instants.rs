@@ -8,10 +8,10 @@ use tallymesh_promql::grid::Grid;
 use tallymesh_promql::series::{StoredRange, kept, windows};
 use tallymesh_protocol::alert::{Look, Part};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::query::plan::days_from;
+use tallymesh_protocol::query::plan::{days_from, is_distorted};
 use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 
-use super::{Outcome, evaluated, planned};
+use super::{Outcome, evaluated, planned, retention_of};
 use crate::query::expired_days::telltale_days;
 use crate::query::{CellsQuery, Run};
 
@@ -27,6 +27,8 @@ pub struct Instants {
     pub reads: Vec<(String, Look)>,
     /// Whether some of the windows that were needed are lost.
     pub reads_lost: bool,
+    /// For each time, whether its value depends on a range that whole hours or days distort.
+    pub distorted: Vec<bool>,
     /// Set if counts that the last value needs have expired.
     pub expired: Option<Problem>,
 }
@@ -38,7 +40,11 @@ pub struct Instants {
 /// data.
 pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Instants, Problem> {
     let (plan, grid) = (planned(text.to_owned()).await?, Grid { times_ms, step_ms: None });
-    let reads = reads(&plan)?;
+    let looks = looks(&plan)?;
+    let distorted = distorted(run, &plan, &looks, &grid)?;
+    let metrics = plan.leaves.iter().map(|leaf| leaf.metric.clone());
+    let reads: Vec<(String, Look)> =
+        metrics.zip(looks).filter_map(|(metric, look)| metric.zip(look)).collect();
     let last_ms = grid.times_ms.last().copied();
     let (outcome, notes) = evaluated(run, plan, grid).await?;
     let series = match outcome {
@@ -58,7 +64,45 @@ pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Inst
         Some(last_ms) => expired_at(run, &reads, last_ms).await?,
         None => None,
     };
-    Ok(Instants { series, warnings: notes.warnings, reads, reads_lost: notes.reads_lost, expired })
+    let expired = expired.or_else(|| {
+        let detail = "the expression needs counts by minute that have expired: use `rate` or a \
+                      range of whole hours, or raise `retention.minute`";
+        (distorted.last() == Some(&true)).then(|| Problem::new(ErrorCode::GrainUnavailable, detail))
+    });
+    let (warnings, reads_lost) = (notes.warnings, notes.reads_lost);
+    Ok(Instants { series, warnings, reads, reads_lost, distorted, expired })
+}
+
+/// Finds the times whose value depends on a range that is read as a much longer or shorter one.
+/// Rates, means and percentiles do not grow with the range, so they are left alone.
+fn distorted(
+    run: &Run,
+    plan: &Plan,
+    looks: &[Option<Look>],
+    grid: &Grid,
+) -> Result<Vec<bool>, Problem> {
+    let mut found = vec![false; grid.times_ms.len()];
+    let Root::Node(node) = &plan.root else { return Ok(found) };
+    let (now_ms, retention) = (run.service().now_ms(), retention_of(run, &plan.leaves));
+    let is_off = |asked: &TimeRange| {
+        let (StoredRange::Whole(read) | StoredRange::Inside(read)) =
+            kept(*asked, retention, now_ms);
+        // Expired days are left to `expired_at`.
+        read.to_ms > days_from(retention, now_ms) && is_distorted(read, asked.length_ms())
+    };
+    let grids = leaf_grids(node, grid, plan.leaves.len())?;
+    for ((leaf, inner), look) in plan.leaves.iter().zip(&grids).zip(looks) {
+        let is_average =
+            leaf.is_rate || matches!(leaf.aggregate, Aggregate::Avg | Aggregate::Quantile { .. });
+        let Some(look) = look.filter(|_| !is_average) else { continue };
+        let off: Vec<TimeRange> =
+            windows(leaf, inner, now_ms).into_iter().flatten().filter(is_off).collect();
+        for (found, at_ms) in found.iter_mut().zip(&grid.times_ms) {
+            let first = off.partition_point(|window| window.from_ms < at_ms - look.from_ms);
+            *found |= off.get(first).is_some_and(|window| window.to_ms <= at_ms - look.to_ms);
+        }
+    }
+    Ok(found)
 }
 
 /// Names a metric whose expired counts the value at `at_ms` depends on.
@@ -98,8 +142,8 @@ async fn expired_at(
     Ok(None)
 }
 
-/// Finds the time ranges for the time 0, so that they are the same in every round.
-fn reads(plan: &Plan) -> Result<Vec<(String, Look)>, Problem> {
+/// Finds the time range of each leaf for the time 0, so that it is the same in every round.
+fn looks(plan: &Plan) -> Result<Vec<Option<Look>>, Problem> {
     let Root::Node(node) = &plan.root else { return Ok(Vec::new()) };
     let of_leaf = |(leaf, inner): (&Leaf, Grid)| {
         let windows = windows(leaf, &inner, i64::MAX);
@@ -107,8 +151,8 @@ fn reads(plan: &Plan) -> Result<Vec<(String, Look)>, Problem> {
         let step_ms = inner.step_ms.unwrap_or(0);
         let from_ms = step_ms - (*windows.first()?)?.from_ms;
         let to_ms = -step_ms - (*windows.last()?)?.to_ms;
-        Some((leaf.metric.clone()?, Look { of: Part::Metric, from_ms, to_ms }))
+        Some(Look { of: Part::Metric, from_ms, to_ms })
     };
     let grids = leaf_grids(node, &Grid { times_ms: vec![0], step_ms: None }, plan.leaves.len())?;
-    Ok(plan.leaves.iter().zip(grids).filter_map(of_leaf).collect())
+    Ok(plan.leaves.iter().zip(grids).map(of_leaf).collect())
 }

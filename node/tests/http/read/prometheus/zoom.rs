@@ -135,6 +135,32 @@ async fn the_short_retention_of_another_metric_does_not_widen_a_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn expired_days_are_a_gap_in_a_range_query() {
+    let node = TestNode::start().await;
+    let today_ms = node.machine.clock.wall_ms() / DAY_MS * DAY_MS;
+    let events = [("buy", 40), ("debug", 2)]
+        .map(|(event, days)| json!({"event": event, "timestamp": today_ms - days * DAY_MS}));
+    assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, 2);
+    node.set(json!({"retention.metrics": r#"{ debug = { day = "25d" } }"#})).await;
+    // Five points, each for the ten days before it. Those of the third have expired in part.
+    let [start, end] = [40, 0].map(|days| ((today_ms - days * DAY_MS) / 1_000).to_string());
+    for (query, expected) in [
+        ("sum(debug)", &[0.0, 0.0, 1.0][..]),
+        ("sum(buy)", &[0.0, 1.0, 0.0, 0.0, 0.0][..]),
+        ("sum({__name__=\"*\"})", &[1.0, 0.0, 0.0, 1.0][..]),
+    ] {
+        let pairs = [("query", query), ("start", &*start), ("end", &*end), ("step", "10d")];
+        let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        let got = node.get(&format!("/prometheus/api/v1/query_range?{form}")).await.body;
+        let points = got["data"]["result"][0]["values"].as_array().expect("points");
+        let values: Vec<f64> = points.iter().map(|point| number(&point[1])).collect();
+        assert_eq!(values, expected, "{query}: {got}");
+        let is_warned = got["warnings"].to_string().contains("before the data that is kept");
+        assert_eq!(is_warned, query != "sum(buy)", "{query}: {got}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn prometheus_ranges_of_any_length_are_answered() {
     // Only hours are kept for the longer ranges.
     let node = TestNode::start_with(|c| c.retention.minute = Keep::For(Period::days(90))).await;

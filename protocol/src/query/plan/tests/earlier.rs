@@ -205,6 +205,29 @@ fn a_moving_average_also_reads_earlier_steps() {
 }
 
 #[test]
+fn a_few_minutes_are_not_compared_with_a_whole_hour() {
+    let short = Retention { minute_ms: Some(3 * DAY_MS as u64), ..Retention::default() };
+    let (zone, now) = (Zone::utc(), ms("2026-12-17T14:02:24Z"));
+    for (from, to, days, minutes) in [
+        ("2026-12-17T10:20:00Z", "2026-12-17T10:35:00Z", 7, 0),
+        ("2026-12-17T10:20:00Z", "2026-12-17T10:35:00Z", 1, 15),
+        ("2026-12-17T00:00:00Z", "2026-12-17T10:35:00Z", 7, 660),
+        // Both ranges are rounded to an hour.
+        ("2026-12-10T10:20:00Z", "2026-12-10T10:35:00Z", 7, 60),
+        // An hour that has just begun is only rounded to minutes.
+        ("2026-12-17T14:00:00Z", "2026-12-17T15:00:00Z", 1, 2),
+    ] {
+        let asked = range(from, to);
+        let current = plan(asked, Step::None, &zone, short, now).expect("plans");
+        let earlier = plan_earlier(&current, None, asked, Compare::Days(days), &zone, short, now)
+            .expect("plans");
+        let read_ms: i64 = earlier.scan.slices.iter().map(|s| s.to_ms - s.from_ms).sum();
+        assert_eq!(read_ms, minutes * MINUTE_MS, "{from} to {to}, {days} days before");
+        assert_eq!((earlier.range.length_ms(), earlier.rounded), (read_ms, days == 7));
+    }
+}
+
+#[test]
 fn a_range_can_be_compared_with_any_earlier_one() {
     let from = |date: &str| Compare::From { at_ms: ms(date) };
     let (november, december) = ("2026-11-27T23:00:00Z", "2026-11-28T23:00:00Z");
