@@ -8,6 +8,7 @@ import os
 import urllib.error
 import urllib.parse
 import urllib.request
+import warnings
 
 import polars as pl
 
@@ -23,6 +24,10 @@ def ask(metric: str, **question: str) -> pl.DataFrame:
         request.add_header("Authorization", f"Bearer {key}")
     try:
         with urllib.request.urlopen(request) as answer:
+            # The table itself does not show that data is missing.
+            receipt = json.loads(answer.headers["Tallymesh-Receipt"])
+            if not receipt["complete"]:
+                warnings.warn(f"the result is incomplete: {receipt}", stacklevel=2)
             return pl.read_ipc_stream(answer.read())
     except urllib.error.HTTPError as refusal:
         # The response says what is wrong, and often what to do.

@@ -5,11 +5,14 @@ pub mod progress;
 
 use std::ffi::OsStr;
 use std::io::{IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use comfy_table::presets::{NOTHING, UTF8_FULL_CONDENSED};
 use comfy_table::{Cell, CellAlignment, ContentArrangement};
 use serde_json::Value;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 
 pub use tallymesh_config::units::grouped;
 use tallymesh_protocol::query::answer::{csv_field, no_formula};
@@ -211,6 +214,20 @@ pub fn print_text(text: &str) -> Result<(), CliError> {
 /// Stdout cannot be written to.
 pub fn print_line(line: impl std::fmt::Display) -> Result<(), CliError> {
     print_text(&format!("{line}\n"))
+}
+
+/// Waits until stdout is a pipe that nobody reads. Commands without an end need this, because
+/// [`print_text`] does not tell, and their next output may be days away.
+pub(crate) async fn reader_gone() {
+    // The checked constructor would make stdout non-blocking. A file cannot be watched, but has no
+    // reader to lose either.
+    let out = std::io::stdout().as_fd().try_clone_to_owned();
+    if let Ok(out) = out.and_then(pipe::Sender::from_owned_fd_unchecked)
+        && out.ready(Interest::ERROR).await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
 }
 
 /// Returns the command that runs this program: its name if the shell would find it, otherwise its

@@ -31,7 +31,7 @@ use datafusion::prelude::{SQLOptions, SessionConfig};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::sql::{EXIT_OVERRUN, NoteIncomplete, Setup, SqlStatement, Table};
+use tallymesh_protocol::sql::{EXIT_OVERRUN, Format, NoteIncomplete, Setup, SqlStatement, Table};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
@@ -454,11 +454,13 @@ async fn rows(
         answer.push(&batch.slice(0, batch.num_rows().min(left)))?;
         let is_full = batch.num_rows() > left;
         if is_full || answer.is_too_large() {
-            if asked.is_whole {
-                let detail = match is_full {
+            // Only JSON can say that the size limit has left out rows that were asked for.
+            let is_short = answer.rows < asked.rows_max;
+            if asked.is_whole || (is_short && asked.format != Format::Json) {
+                let detail = match is_full && !is_short {
                     true => format!(
-                        "the answer has more than {} rows: group by less, filter more, or say how \
-                         many are enough with `limit`",
+                        "the answer has more than {} rows (`sql.rows_max`): group by less, filter \
+                         more, or say how many are enough with `limit`",
                         asked.rows_max
                     ),
                     false => format!(

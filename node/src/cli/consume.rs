@@ -67,8 +67,8 @@ pub struct ConsumeArgs {
     /// new events only
     #[arg(long, value_enum, default_value = "oldest")]
     from: Begin,
-    /// Exit once all that the topic has now is read; with code 1 if events were rejected, or
-    /// if it is stopped before
+    /// Exit once all that the topic has now is read; with code 1 if events were rejected, if
+    /// Kafka had deleted unread records, or if it is stopped before
     #[arg(long)]
     until_end: bool,
     /// A librdkafka setting, as with `kcat -X`, for example security.protocol=SASL_SSL; repeatable
@@ -174,6 +174,9 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
     outcome?;
     if args.until_end && !is_at_end {
         return Err(CliError::Failed("stopped before the end of the topic".to_owned()));
+    }
+    if args.until_end && resets > 0 {
+        return Err(CliError::Failed("Kafka had deleted records before they were read".to_owned()));
     }
     if args.until_end && totals.rejected > 0 {
         let rejected = grouped(&totals.rejected.to_string());

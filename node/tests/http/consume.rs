@@ -96,7 +96,9 @@ async fn from_new_skips_only_what_was_there_before_the_first_start() {
 
     // The mock cluster keeps the last 5 MiB of a partition.
     produce_padded(&brokers, "orders", 40..2_440, 10_000);
-    let third = said(from_new()).await;
+    let output = in_time("its end", from_new().output()).await.expect("runs");
+    let third = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{third}");
     assert!(third.contains("Kafka no longer has the next records of orders [2]"), "{third}");
     assert!(third.contains("Records may be missing"), "{third}");
     let events = node.metric("tallymesh_events_total").await;

@@ -9,6 +9,7 @@ use super::harness::{in_time, small_config};
 
 mod file_size;
 mod logs;
+mod read;
 mod seed;
 mod sql;
 mod user;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::State;
-use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -50,8 +50,9 @@ pub struct SqlBody {
     #[serde(default)]
     #[schema(value_type = Object)]
     settings: BTreeMap<String, Value>,
-    /// Maximum number of rows. If there are more, `is_truncated` is set in the response. If
-    /// omitted, a CSV or Arrow request fails rather than returning a truncated table.
+    /// Maximum number of rows. If there are more, `is_truncated` is set in the response. A CSV or
+    /// Arrow table is truncated only at this number: if a limit of the node would cut it shorter,
+    /// the request fails.
     #[serde(default)]
     #[schema(minimum = 1, nullable = false)]
     max_rows: Option<usize>,
@@ -166,6 +167,8 @@ pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response 
     } else {
         String::new()
     };
+    // The length lets a client notice a broken connection, even behind a proxy that uses HTTP/1.0.
+    let length = HttpBody::size_hint(rows.body()).exact().map(|bytes| bytes + end.len() as u64);
     let rows = rows.into_body().into_data_stream().map_err(axum::Error::new);
     let rows = rows.chain(futures::stream::once(async move {
         // Keeps the files that the answer reads until it has been sent completely.
@@ -179,6 +182,9 @@ pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response 
     };
     let mut response =
         ([(CONTENT_TYPE, HeaderValue::from_static(of))], Body::from_stream(rows)).into_response();
+    if let Some(length) = length {
+        response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(length));
+    }
     if let Some(receipt) = HeaderValue::from_str(&receipt).ok().filter(|_| format != Format::Json) {
         response.headers_mut().insert(RECEIPT, receipt);
     }

@@ -250,6 +250,8 @@ pub async fn run_retention(args: RetentionArgs) -> Result<(), CliError> {
     for cohort in &answer.data {
         let cells = [&cohort.same_period].into_iter().chain(&cohort.periods).map(|cell| {
             match (format, cell.share) {
+                // The period may not even have begun, so its share is unknown rather than 0.
+                _ if !cell.complete && cell.people == 0 => Value::Null,
                 // The period is not over, so more people may still come back.
                 (Format::Table, Some(value)) if !cell.complete => {
                     json!(format!("{} …", percent(value)))

@@ -17,11 +17,6 @@ use super::local_time;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::output::{Format, OutputArgs, Table, print_text};
 
-/// The causes that a receipt does not name. Older nodes do not name expiry either.
-const UNEXPLAINED: &str = "INCOMPLETE: events exceed a limit or lack profiles, or their sampling \
-                           is unknown, or --as-of cannot undo a deletion, a redefinition, a \
-                           loss or a wrong clock, or data has expired";
-
 const EXAMPLES: &str = "\
 Examples:
   Page views in the last 24 hours:
@@ -393,24 +388,7 @@ fn footer(receipt: &Receipt) -> String {
     if receipt.rounded {
         parts.push("ROUNDED: finer windows are no longer kept".to_owned());
     }
-    let shards = receipt.shards;
-    parts.push(match (receipt.complete, shards.asked == shards.answered) {
-        (true, _) => "complete".to_owned(),
-        (false, true) if !receipt.archived.is_empty() => {
-            "INCOMPLETE: files are archived".to_owned()
-        }
-        (false, true) if receipt.lost.is_some() => "INCOMPLETE: data was lost".to_owned(),
-        (false, true) if !receipt.uncounted.is_empty() => {
-            "INCOMPLETE: events arrived before the metric was defined".to_owned()
-        }
-        (false, true) => match &receipt.kept_since {
-            Some(since) => format!("INCOMPLETE: the data for this is only kept since {since}"),
-            None => UNEXPLAINED.to_owned(),
-        },
-        (false, false) => {
-            format!("INCOMPLETE: {} of {} shards answered", shards.answered, shards.asked)
-        }
-    });
+    parts.push(receipt.warning().unwrap_or_else(|| "complete".to_owned()));
     parts.push(format!("grain {}", receipt.grain));
     for (label, error) in receipt.error.iter().filter(|(_, e)| **e > 0.0) {
         let digits = if *error < 0.001 { 3 } else { 1 };

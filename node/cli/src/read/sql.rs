@@ -6,6 +6,7 @@ mod records;
 mod requests;
 mod statement;
 
+use std::collections::HashSet;
 use std::io::{IsTerminal, Read};
 
 use serde_json::{Map, Value};
@@ -17,6 +18,9 @@ use crate::output::{Format, OutputArgs, print_text};
 
 /// Default row limit on a terminal.
 const ROWS_SHOWN: u64 = 1_000;
+/// Advice for a result that a limit of the node has cut short.
+const NODE_LIMIT_HINT: &str =
+    "narrow the query, or raise the node's `sql.rows_max` if the rows fit into one answer";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -47,7 +51,8 @@ pub struct SqlArgs {
     /// or anything else is text; repeatable
     #[arg(long, value_name = "NAME=VALUE", value_parser = parameter)]
     param: Vec<(String, Value)>,
-    /// Maximum number of rows [default: 1000 on a terminal, otherwise as many as the node allows]
+    /// Maximum number of rows. Output for a file or a pipe fails if a limit of the node, such as
+    /// sql.rows_max, cuts it shorter [default: 1000 on a terminal, otherwise all]
     #[arg(long, value_name = "ROWS")]
     max_rows: Option<u64>,
     #[command(flatten)]
@@ -97,27 +102,40 @@ pub async fn run(args: SqlArgs) -> Result<(), CliError> {
     }
     for statement in statements {
         let rows = options.rows(&client, &statement).await?;
+        if format == Format::Json {
+            check_names_differ(&rows)?;
+        }
         match format {
-            Format::Table => print_for_people(&rows, Records::Auto)?,
+            Format::Table => print_for_people(&rows, &options, Records::Auto)?,
             _ => {
                 rows.table().print(format)?;
                 print_warnings(&rows);
             }
         }
         // Users assume that saved output is complete, so truncation is an error.
-        if format != Format::Table && rows.is_truncated && args.max_rows.is_none() {
-            let detail = format!(
-                "these are only the first {} rows: narrow the query, or raise --max-rows",
-                rows.rows.len()
-            );
+        if !is_for_people && options.is_cut_by_node(&rows) {
+            let detail =
+                format!("these are only the first {} rows: {NODE_LIMIT_HINT}", rows.rows.len());
             return Err(CliError::Failed(detail));
         }
     }
     Ok(())
 }
 
+/// Refuses columns that share a name, because a JSON object would keep only one of them.
+fn check_names_differ(rows: &Rows) -> Result<(), CliError> {
+    let mut names = HashSet::new();
+    match rows.columns.iter().find(|column| !names.insert(column.name.as_str())) {
+        None => Ok(()),
+        Some(column) => Err(CliError::Usage(format!(
+            "several columns are named `{}`, which JSON cannot show: rename them with `as`",
+            column.name
+        ))),
+    }
+}
+
 /// Prints rows to stdout, and their number to stderr.
-fn print_for_people(rows: &Rows, records: Records) -> Result<(), CliError> {
+fn print_for_people(rows: &Rows, options: &QueryOptions, records: Records) -> Result<(), CliError> {
     if !rows.rows.is_empty() {
         let is_terminal = std::io::stdout().is_terminal();
         let width = comfy_table::Table::new().width().map(usize::from);
@@ -130,7 +148,9 @@ fn print_for_people(rows: &Rows, records: Records) -> Result<(), CliError> {
         1 => "1 row".to_owned(),
         count => format!("{count} rows"),
     };
-    let more = if rows.is_truncated { "; there are more: raise --max-rows" } else { "" };
+    let advice = if options.is_cut_by_node(rows) { NODE_LIMIT_HINT } else { "raise --max-rows" };
+    let more =
+        if rows.is_truncated { format!("; there are more: {advice}") } else { String::new() };
     eprintln!("{count} in {} ms{more}", rows.took_ms);
     print_warnings(rows);
     Ok(())

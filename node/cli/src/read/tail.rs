@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use reqwest::Method;
 use reqwest::header::ACCEPT;
+use tallymesh_protocol::query::request::parse_filters;
 
 use self::stream::Frames;
 use crate::client::{CliError, Client, ServerArgs};
 use crate::interrupted;
-use crate::output::print_text;
+use crate::output::{print_text, reader_gone};
 
 /// Pause before reconnecting.
 const RECONNECT_AFTER: Duration = Duration::from_secs(1);
@@ -53,13 +54,11 @@ pub struct TailArgs {
 }
 
 pub async fn run(args: TailArgs) -> Result<(), CliError> {
-    for text in &args.filter {
-        tallymesh_protocol::filter::Filter::parse(text)
-            .map_err(|e| CliError::Usage(format!("--filter {text}: {e}")))?;
-    }
+    parse_filters(&args.filter).map_err(|e| CliError::Usage(format!("--filter {}", e.detail)))?;
     let client = Client::new(&args.server)?;
     tokio::select! {
         result = watch(&client, &args) => result,
+        () = reader_gone() => Ok(()),
         stopped = interrupted() => stopped.map_err(
             |e| CliError::Failed(format!("cannot listen for signals: {e}"))
         ),

@@ -84,8 +84,8 @@ pub struct SqlQuery {
     /// Settings of the session; see [`METRIC_ENGINE`](tallymesh_protocol::sql::METRIC_ENGINE).
     pub settings: BTreeMap<String, Value>,
     pub format: Format,
-    /// `None` allows the configured maximum. CSV and Arrow results with more rows are then refused
-    /// instead of truncated.
+    /// `None` allows the configured maximum. CSV and Arrow results are truncated only at this
+    /// number, and refused if a limit of the node would cut them shorter.
     pub rows_max: Option<usize>,
     /// Set if the client uses PostgreSQL's protocol.
     pub client: Option<PgClient>,
@@ -280,7 +280,8 @@ impl Sql {
             settings: question.settings.clone(),
             format: question.format,
             rows_max: question.rows_max.unwrap_or(self.config.rows_max).min(self.config.rows_max),
-            is_whole: question.format != Format::Json && question.rows_max.is_none(),
+            is_whole: question.format != Format::Json
+                && question.rows_max.is_none_or(|asked| asked > self.config.rows_max),
             time_ms: 0,
             scan_bytes_max: self.config.scan_max.0,
             spill_bytes_max: self.spill_bytes_max(),

@@ -186,7 +186,14 @@ impl Columns {
         // The widest column stays last, where it is easiest to read.
         let last = all.pop();
         let properties = table.properties.iter().map(|own| {
-            (own.column.clone(), Source::Property(own.property.clone(), own.kind), "a property")
+            // Files prefix only the names of their own columns, and `user` is not one of those. A
+            // property that has the prefixed name already keeps it.
+            let is_taken = said.iter().any(|(name, ..)| *name == own.column);
+            let prefixed = is_taken
+                .then(|| format!("property_{}", own.column))
+                .filter(|name| table.properties.iter().all(|other| other.column != *name));
+            let name = prefixed.unwrap_or_else(|| own.column.clone());
+            (name, Source::Property(own.property.clone(), own.kind), "a property")
         });
         let dimensions = table
             .dimensions

@@ -85,8 +85,9 @@ async fn answer(State(tell): State<Arc<Sender<Value>>>, Json(asked): Json<Value>
         )
             .into_response();
     }
-    let columns = json!([{"name": "event", "type": "text"}, {"name": "events", "type": "integer"}]);
-    let is_truncated = asked["max_rows"].is_null() && text.contains("everything");
+    let second = if text.contains("twice") { "event" } else { "events" };
+    let columns = json!([{"name": "event", "type": "text"}, {"name": second, "type": "integer"}]);
+    let is_truncated = text.contains("everything");
     let rows = json!([["page_view", 2_026], [null, 3]]);
     Json(json!({
         "columns": columns,
@@ -142,6 +143,28 @@ fn one_question_is_answered_in_the_form_that_was_asked_for() {
     );
     assert_eq!(sql(&node, &["-o", "csv", "--max-rows", "2", "select everything"], "").0, 0);
     assert_eq!(sql(&node, &[], "-- nothing\n").0, 2);
+}
+
+#[test]
+fn fewer_rows_than_asked_for_are_an_error() {
+    let node = Node::start();
+    for format in ["csv", "json", "table"] {
+        let (code, _, said) =
+            sql(&node, &["-o", format, "--max-rows", "3", "select everything"], "");
+        assert!(code == 1 && said.contains("`sql.rows_max`"), "{format}: {code} {said}");
+        assert!(!said.contains("--max-rows"), "{format}: {said}");
+    }
+    let (code, _, said) = sql(&node, &["--max-rows", "2", "select everything"], "");
+    assert!(code == 0 && said.contains("raise --max-rows"), "{code} {said}");
+}
+
+#[test]
+fn json_refuses_columns_that_share_a_name() {
+    let node = Node::start();
+    let (code, printed, said) = sql(&node, &["-o", "json", "select twice"], "");
+    assert!(code == 2 && printed.is_empty() && said.contains("`as`"), "{code} {printed} {said}");
+    let (code, csv, _) = sql(&node, &["-o", "csv", "select twice"], "");
+    assert!(code == 0 && csv.starts_with("event,event\r\n"), "{code} {csv}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::*;
 type Printed = Lines<tokio::io::BufReader<ChildStdout>>;
 
 /// Sends one event; `seed` waits for a node that is still starting.
-async fn send(url: &str, user: &str, name: &str, seconds_ago: i64) {
+pub(super) async fn send(url: &str, user: &str, name: &str, seconds_ago: i64) {
     let time = jiff::Timestamp::now().as_second() - seconds_ago;
     let event = json!({"event": name, "user_id": user, "timestamp": time});
     let mut command = tokio::process::Command::from(program());

@@ -282,6 +282,10 @@ async fn a_session_has_settings_transactions_and_cursors() {
     let long = "begin; declare long cursor for select value from generate_series(1, 2000); move \
                 998 from long; fetch 2 from long; commit";
     assert_eq!(told(&client, long).await, ["999", "1000"]);
+    let count = "begin; declare long cursor for select value from generate_series(1, 2000); move \
+                 all from long";
+    assert_eq!(code(&client.simple_query(count).await.expect_err("too many")), "54000");
+    client.simple_query("rollback").await.expect("ended");
 
     let transaction = in_time("a transaction", client.transaction()).await.expect("begun");
     let some = "declare some cursor for select value from generate_series(1, 9) where value > $1";

@@ -171,6 +171,29 @@ async fn events_are_there_as_soon_as_they_were_acked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_property_named_user_has_a_column_too() {
+    let Some(node) = node(|_| {}).await else { return };
+    let event = json!({"event": "open", "user_id": "ada", "properties": {"user": "root"}});
+    assert!(node.post_json("/v1/events", &event).await.is_ok());
+    let both = "select \"user\", property_user from events where property_user = 'root'";
+    assert_eq!(rows(&node, both).await, json!([["ada", "root"]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_announce_their_length() {
+    let Some(node) = node(|_| {}).await else { return };
+    for format in ["json", "csv", "arrow"] {
+        let request = node.request(Method::POST, &format!("/v1/sql?format={format}"));
+        let sent = request.body("select n from generate_series(1, 20000) t(n)").send();
+        let response = in_time(format, sent).await.expect("answered");
+        assert_eq!(response.status(), 200, "{format}");
+        let announced = response.content_length();
+        let body = response.bytes().await.expect("bytes");
+        assert_eq!(announced, Some(body.len() as u64), "{format}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn answers_and_the_schema_are_as_documented() {
     let Some(node) = node(|config| config.auth.open = true).await else { return };
     assert!(

@@ -50,6 +50,11 @@ pub struct LateOpen {
     pub oldest: String,
 }
 
+/// The causes that a receipt does not name. Older nodes do not name expiry either.
+const UNEXPLAINED: &str = "INCOMPLETE: events exceed a limit or lack profiles, or their sampling \
+                           is unknown, or --as-of cannot undo a deletion, a redefinition, a \
+                           loss or a wrong clock, or data has expired";
+
 /// What a result covers, and how fresh and accurate it is.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(description = "What a result covers, and how fresh and accurate it is.")]
@@ -234,6 +239,29 @@ impl Lost {
 }
 
 impl Receipt {
+    /// Why the result is incomplete, for those who do not see the receipt. `None` if it is
+    /// complete.
+    pub fn warning(&self) -> Option<String> {
+        let shards = self.shards;
+        Some(match (self.complete, shards.asked == shards.answered) {
+            (true, _) => return None,
+            (false, true) if !self.archived.is_empty() => {
+                "INCOMPLETE: files are archived".to_owned()
+            }
+            (false, true) if self.lost.is_some() => "INCOMPLETE: data was lost".to_owned(),
+            (false, true) if !self.uncounted.is_empty() => {
+                "INCOMPLETE: events arrived before the metric was defined".to_owned()
+            }
+            (false, true) => match &self.kept_since {
+                Some(since) => format!("INCOMPLETE: the data for this is only kept since {since}"),
+                None => UNEXPLAINED.to_owned(),
+            },
+            (false, false) => {
+                format!("INCOMPLETE: {} of {} shards answered", shards.answered, shards.asked)
+            }
+        })
+    }
+
     /// Whether every shard answered and could read all its files. If not, the same query may give
     /// more later, and the values must not be combined with those of another answer.
     pub fn has_read_all(&self) -> bool {

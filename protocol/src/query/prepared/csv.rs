@@ -32,13 +32,16 @@ impl PreparedQuery {
     }
 
     /// Writes the answer for people: with a byte order mark, and times in a form that spreadsheets
-    /// recognise. If rows are missing, the last line says so.
+    /// recognise. If rows or data are missing, the last lines say so.
     pub fn to_sheet(&self, answer: &Answer) -> String {
         let mut out = String::from(BYTE_ORDER_MARK);
         out.push_str(&self.write(answer, Reader::Person));
         if answer.cursor.is_some() {
             let more = format!("There are more rows: these are the first {}", answer.data.len());
             push_line(&mut out, std::iter::once(more.as_str()));
+        }
+        if let Some(warning) = answer.receipt.warning() {
+            push_line(&mut out, std::iter::once(warning.as_str()));
         }
         out
     }

@@ -89,7 +89,8 @@ pub struct MetricQuery {
     pub limit: usize,
     pub zone: Zone,
     pub partial: Partial,
-    /// Whether an archived file is an error instead of a gap, as with an explicit `partial=fail`.
+    /// Whether an archived file is an error instead of a gap, as with an explicit `partial=fail`,
+    /// and by default in formats other than JSON.
     pub refuses_gaps: bool,
     pub fill: Fill,
     /// Whether to count distinct users exactly, from raw events.
@@ -250,6 +251,8 @@ impl MetricQuery {
         let (aggregates, value, users_of) = params
             .get("agg")
             .map_or(Ok((self.aggregates, self.value, self.users_of)), aggregates)?;
+        // A table has no receipt in its body that could name gaps.
+        let hides_gaps = format != ResponseFormat::Json && self.partial == Partial::Fail;
         let told = Self {
             aggregates,
             value,
@@ -262,7 +265,7 @@ impl MetricQuery {
             filters: if params.filters().is_empty() {
                 self.filters
             } else {
-                filters(params.filters())?
+                parse_filters(params.filters())?
             },
             order: choice(params, "order", &orders)?.unwrap_or(self.order),
             limit: number(params, "limit", ROWS_MAX as u64)?.map_or(limit, |n| n as usize),
@@ -273,7 +276,7 @@ impl MetricQuery {
             )?
             .unwrap_or(self.partial),
             refuses_gaps: choice(params, "partial", &[("fail", true), ("allow", false)])?
-                .unwrap_or(self.refuses_gaps),
+                .unwrap_or(self.refuses_gaps || hides_gaps),
             fill: choice(
                 params,
                 "fill",
@@ -438,7 +441,11 @@ fn group_by(text: &str) -> Result<Vec<String>, Problem> {
     Ok(out)
 }
 
-fn filters(texts: &[String]) -> Result<Vec<Filter>, Problem> {
+/// Parses the `filter` parameters of a request. Each may hold several filters, separated by commas.
+///
+/// # Errors
+/// 422 for a filter that is not valid, or for too many filters or values.
+pub fn parse_filters(texts: &[String]) -> Result<Vec<Filter>, Problem> {
     let mut out = Vec::new();
     for text in texts.iter().flat_map(|t| split_list(t)) {
         let filter = Filter::parse(text).map_err(|e| bad("filter", format!("`{text}`: {e}")))?;

@@ -15,6 +15,10 @@ impl MetricQuery {
     /// and without default values.
     pub fn query_text(&self) -> String {
         let mut out = self.rows();
+        // This is not part of the fingerprint, so that a cursor works in every format.
+        if self.partial == Partial::Fail && self.refuses_gaps {
+            put(&mut out, "partial", "fail");
+        }
         let as_if_unsaid =
             if self.top.is_some() || self.formula.is_some() { ROWS_MAX } else { ROWS_DEFAULT };
         if self.limit != as_if_unsaid {
@@ -100,10 +104,7 @@ impl MetricQuery {
             Fill::Null => Some("null"),
         };
         let compare = self.compare.map(|compare| compare.to_string());
-        let partial = match self.partial {
-            Partial::Allow => Some("allow"),
-            Partial::Fail => self.refuses_gaps.then_some("fail"),
-        };
+        let partial = (self.partial == Partial::Allow).then_some("allow");
         let zone = Some(self.zone.name.as_str()).filter(|name| *name != "UTC");
         let exact = self.exact.then_some("1");
         let running = self.running.map(|running| running.to_string());

@@ -181,8 +181,9 @@ pub fn described(name: &str) -> (&'static str, Value) {
         "partial" => (
             "What to do if a shard does not respond. `fail`: return an error. `allow`: return a \
              partial result from the other shards, with `complete: false` in the receipt. \
-             Without this parameter, a missing shard is an error, but a metric query reports \
-             archived files as gaps (`receipt.archived`). `fail` makes those an error, too.",
+             Without this parameter, a missing shard is an error, but a metric query in JSON \
+             reports archived files as gaps (`receipt.archived`). `fail` makes those an error, \
+             too, as they are by default in the other formats.",
             json!({"type": "string", "enum": ["fail", "allow"]}),
         ),
         "token" => (

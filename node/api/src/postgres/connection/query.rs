@@ -196,16 +196,17 @@ impl Connection {
                 send(&PortalSuspended::new(), &mut self.out)
             }
             // A client that fetches in batches gets this error with its next request.
-            End::CutOff if !is_full => {
-                let most = self.shared.app.config.sql.rows_max;
-                let detail = format!("the result exceeds {most} rows or 64 MiB and was truncated");
-                return Err(Refusal::new(TOO_MUCH, detail)
-                    .hint("Use fewer groups, more filters, or a LIMIT.")
-                    .into());
-            }
+            End::CutOff if !is_full => return Err(self.cut_off().into()),
             _ => send(&CommandComplete::new(format!("{tag} {sent}")), &mut self.out),
         }
         Ok(())
+    }
+
+    /// The error for a client that wants to go past the end of a truncated result.
+    pub(super) fn cut_off(&self) -> Refusal {
+        let most = self.shared.app.config.sql.rows_max;
+        let detail = format!("the result exceeds {most} rows or 64 MiB and was truncated");
+        Refusal::new(TOO_MUCH, detail).hint("Use fewer groups, more filters, or a LIMIT.")
     }
 }
 

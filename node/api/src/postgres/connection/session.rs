@@ -183,6 +183,9 @@ impl Connection {
                         passed += rows.next(max - passed).await?.1;
                     }
                     rows.rest().await?;
+                    if rows.end == End::CutOff && passed < max {
+                        return Err(self.cut_off().into());
+                    }
                     send(&done(&format!("MOVE {passed}")), &mut self.out);
                 }
                 self.portals.insert(name.clone(), portal);

@@ -14,7 +14,7 @@ use super::view::{Cluster, Health};
 use crate::client::{CliError, Client, ServerArgs};
 use crate::interrupted;
 use crate::output::paint::Paint;
-use crate::output::{Format, OutputArgs, Table, print_json, print_text};
+use crate::output::{Format, OutputArgs, Table, print_json, print_text, reader_gone};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -164,6 +164,7 @@ async fn watch(args: &StatusArgs, client: Client) -> Result<(), CliError> {
     let _screen = frames.then(Screen::enter).transpose()?;
     tokio::select! {
         ended = keep_up(args, source, first, frames) => ended,
+        () = reader_gone() => Ok(()),
         stopped = interrupted() => stopped.map_err(
             |e| CliError::Failed(format!("cannot listen for signals: {e}"))
         ),

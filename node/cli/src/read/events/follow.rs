@@ -5,19 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IsTerminal, Write};
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 use tallymesh_protocol::query::events::{EVENTS_MAX, EventRecord, EventsPage};
 use tallymesh_protocol::time::rfc3339;
-use tokio::io::Interest;
-use tokio::net::unix::pipe;
 use tokio::time::Instant;
 
 use super::{Which, as_line, event_text, params};
 use crate::client::{CliError, Client};
 use crate::interrupted;
-use crate::output::Format;
+use crate::output::{Format, reader_gone};
 
 /// How far back each search reaches, in minutes: ten for late events, and one because a range ends
 /// with the current minute.
@@ -42,20 +39,6 @@ pub(super) async fn run(which: &Which, user: String) -> Result<(), CliError> {
         () = reader_gone() => Ok(()),
         result = follow(&client, which, user) => result,
     }
-}
-
-/// Waits until stdout is a pipe that nobody reads. A write would tell, too, but the user's next
-/// event may be days away.
-async fn reader_gone() {
-    // The checked constructor would make stdout non-blocking. A file cannot be watched, but has no
-    // reader to lose either.
-    let out = std::io::stdout().as_fd().try_clone_to_owned();
-    if let Ok(out) = out.and_then(pipe::Sender::from_owned_fd_unchecked)
-        && out.ready(Interest::ERROR).await.is_ok()
-    {
-        return;
-    }
-    std::future::pending().await
 }
 
 async fn follow(client: &Client, which: &Which, user: String) -> Result<(), CliError> {

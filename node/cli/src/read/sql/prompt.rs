@@ -136,7 +136,7 @@ impl Prompt<'_> {
             _ => {
                 for statement in statements(text) {
                     let rows = self.options.rows(self.client, &statement).await?;
-                    super::print_for_people(&rows, self.records)?;
+                    super::print_for_people(&rows, &self.options, self.records)?;
                 }
                 Ok(())
             }

@@ -82,6 +82,11 @@ pub struct QueryOptions {
 }
 
 impl QueryOptions {
+    /// Whether a limit of the node has left out rows that were asked for.
+    pub fn is_cut_by_node(&self, rows: &Rows) -> bool {
+        rows.is_truncated && self.rows_max.is_none_or(|asked| (rows.rows.len() as u64) < asked)
+    }
+
     /// Runs a statement and returns its rows.
     ///
     /// # Errors

@@ -81,6 +81,18 @@ async fn an_archived_file_is_a_gap_until_it_is_restored() {
     assert!(refused.body["detail"].to_string().contains("restore-object"), "{refused:?}");
     assert_eq!(refused.body["retry_after_ms"], 300_000, "{refused:?}");
 
+    // The body of a table has no receipt.
+    for format in ["csv", "sheet"] {
+        let refused = get(&format!("{MINUTES}&format={format}")).await;
+        assert_eq!(refused.status, 503, "{format}");
+        assert!(refused.body["detail"].to_string().contains("restore-object"), "{refused:?}");
+    }
+    let sheet = get(&format!("{MINUTES}&format=sheet&partial=allow")).await;
+    let last = sheet.body.as_str().and_then(|text| text.lines().last());
+    assert_eq!(last, Some("INCOMPLETE: files are archived"));
+    let sheet = get(&format!("{DAYS}&format=sheet")).await;
+    assert!(sheet.is_ok() && !sheet.body.to_string().contains("INCOMPLETE"), "{sheet:?}");
+
     // An archived object is not lost. One that is gone is, of raw events as well as of windows.
     let found = audit(&running).await;
     let layers = found["layers"].as_array().expect("a list");

@@ -118,12 +118,36 @@ async fn whatever_is_asked_the_node_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_cut_only_where_the_request_says() {
+    let Some(node) = node(|config| config.sql.rows_max = 5).await else { return };
+    let get = async |format: &str, rows: u32, max_rows: u32| {
+        let query = format!("select n from generate_series(1, {rows}) t(n)");
+        let body = json!({"query": query, "max_rows": max_rows});
+        node.post_json(&format!("/v1/sql?format={format}"), &body).await
+    };
+    for format in ["csv", "arrow"] {
+        let refused = get(format, 9, 6).await;
+        assert_eq!(refused.status, 422, "{refused:?}");
+        assert!(refused.body["detail"].to_string().contains("`sql.rows_max`"), "{refused:?}");
+    }
+    for (rows, max_rows) in [(9, 5), (5, 6)] {
+        assert_eq!(get("csv", rows, max_rows).await.body, "n\n1\n2\n3\n4\n5\n");
+    }
+    let cut = get("json", 9, 6).await;
+    assert_eq!((&cut.body["row_count"], &cut.body["is_truncated"]), (&json!(5), &json!(true)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_answers_are_cut_and_deep_statements_are_answered() {
     let Some(node) = node(|_| {}).await else { return };
     let hundred_megabytes = "select repeat('x', 200000) from generate_series(1, 500)";
     let whole = node.post_json("/v1/sql?format=csv", &json!({"query": hundred_megabytes})).await;
     assert_eq!(whole.status, 422, "{:.200}", whole.body.to_string());
     assert!(whole.body["detail"].as_str().is_some_and(|detail| detail.contains("64 MiB")));
+    let some = json!({"query": hundred_megabytes, "max_rows": 450});
+    let some = node.post_json("/v1/sql?format=csv", &some).await;
+    assert_eq!(some.status, 422, "{:.200}", some.body.to_string());
+    assert!(some.body["detail"].as_str().is_some_and(|detail| detail.contains("64 MiB")));
     // This overflows a stack of the usual size.
     assert_eq!(rows(&node, &format!("select {}1 as x", "1+".repeat(300))).await, json!([[301]]));
 }

@@ -116,6 +116,23 @@ fn gaps_are_allowed_unless_whole_data_is_needed() {
 }
 
 #[test]
+fn tables_have_gaps_only_on_request_and_a_sheet_then_says_so() {
+    let json = prepare(&[]).expect("prepares");
+    for format in ["csv", "sheet", "arrow"] {
+        let table = prepare(&[("format", format)]).expect("prepares");
+        assert!(!table.current.shard_query.allows_gaps, "{format}");
+        assert_eq!(table.query.fingerprint(), json.query.fingerprint(), "they share cursors");
+    }
+    let lenient = [&FOUR_HOURS[..], &[("format", "sheet"), ("partial", "allow")]].concat();
+    let lenient = prepare(&lenient).expect("prepares");
+    assert!(lenient.current.shard_query.allows_gaps);
+    assert_eq!(
+        lenient.to_sheet(&with_gap(&lenient)),
+        "\u{feff}count\r\n2\r\nINCOMPLETE: files are archived\r\n"
+    );
+}
+
+#[test]
 fn a_receipt_names_expiry_only_if_that_is_a_cause() {
     let told = |day_ms, events_since_ms| {
         let params = QueryParams::from_pairs([("metric", "page_view"), ("range", "30d")]);
