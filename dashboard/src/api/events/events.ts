@@ -36,6 +36,13 @@ export const eventsSchema = z.object({
 export type EventsPage = z.infer<typeof eventsSchema>;
 export type EventRecord = EventsPage["data"][number];
 
+/** Texts that programs print for a missing id, as in the node's `PLACEHOLDERS`. */
+const PLACEHOLDERS = new Set(["null", "undefined", "None", "nil", "NaN", "[object Object]"]);
+
+/** Returns the id of an event's person. A placeholder is none, because strangers share it. */
+export const personOf = (event: EventRecord): string | undefined =>
+  [event.user_id, event.anonymous_id].find((id) => id && !PLACEHOLDERS.has(id));
+
 /** Fetches a page of events. `asked` is the query string without the paging parameters. */
 export const events = (asked: string, cursor: string | null, signal?: AbortSignal) =>
   request(

@@ -1,8 +1,13 @@
 import { expect, it } from "vitest";
-import { groupValue } from "./fieldNames";
+import { groupValue, propertyInQuery } from "./fieldNames";
+
+it("a property named event_id is not mistaken for the id of an event", () => {
+  expect(propertyInQuery("event_id")).toBe("properties.event_id");
+});
 
 it.each([
   ["origin", "properties.origin", "x"],
+  ["event_id", "properties.event_id", "x"],
   ["country", "country_code", "x"],
   ["device", "device_type", "x"],
   ["event_name", "event", "x"],

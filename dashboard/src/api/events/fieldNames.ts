@@ -21,12 +21,17 @@ const FIELDS = new Set([
   "schema_version",
 ]);
 
-/** Returns a property's name in queries, with the `properties.` prefix where it needs one. */
+/**
+ * Returns a property's name in queries, with the `properties.` prefix where it needs one. Without
+ * it, `event_id` groups by the property, but filters by the ids of events as well.
+ */
 export const propertyInQuery = (name: string): string =>
-  FIELDS.has(name) || name.startsWith("properties.") ? `properties.${name}` : name;
+  FIELDS.has(name) || name === "event_id" || name.startsWith("properties.")
+    ? `properties.${name}`
+    : name;
 
 /** Returns the same name for all spellings of a dimension. */
-const fullName = (name: string): string =>
+export const fullName = (name: string): string =>
   ALIASES.get(name) ??
   (FIELDS.has(name) || /^(properties|user)\./.test(name) ? name : `properties.${name}`);
 

@@ -52,6 +52,13 @@ describe("an alert about what a panel shows", () => {
     });
   });
 
+  it("reads commas in filters as the panel does", () => {
+    const query = { metric: "buy", filter: ["plan:a\\,b", "source:web,path:{id}"] };
+    expect(askedOf(panel({ query, of: { metric: "view" } }), [])?.formula).toBe(
+      "buy{plan:a\\,b,source:web,path:{id\\}} / view",
+    );
+  });
+
   it("is a formula or an expression as it stands, and nothing of a text", () => {
     expect(
       askedOf(panel({ query: { metric: "", formula: "a - b", name: "left" } }), []),

@@ -54,7 +54,7 @@ function figureOf(asked: Question): Figure {
 /** Writes a figure in formula syntax: `sum(purchase{country_code:DE}, properties.amount)`. */
 function written({ metric, agg, filters }: Figure): string {
   const name = metric === "*" ? metric : nameInFormula(metric);
-  const only = filters.map((filter) => filter.replace(/[},]/g, "\\$&")).join(",");
+  const only = filters.join(",").replace(/\}/g, "\\}");
   const of = only ? `${name}{${only}}` : name;
   if (agg === "count") return of;
   const [, aggregate = agg, field] = /^([^(]+)(?:\((.+)\))?$/.exec(agg) ?? [];

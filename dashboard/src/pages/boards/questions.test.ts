@@ -49,6 +49,7 @@ describe("the question behind a panel", () => {
       shareOf({ ...several, agg: "users" }, { metric: "*", agg: ["users"] }),
     ]).toEqual(["signup_completed / signup_started{plan:pro}", "users(*{event:a|b}) / users(*)"]);
     expect(shareOf({ metric: "a", agg: "sum" }, begun)).toBeNull();
+    expect(shareOf({ metric: "a", filter: "user_id:auth0\\|123" }, begun)).toBeNull();
   });
 });
 

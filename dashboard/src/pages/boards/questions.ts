@@ -6,11 +6,14 @@ import { filterInWords } from "../../lib/filterText";
 import { nameInFormula, nameOfValue } from "../explore/question";
 import { spoken } from "./proposal/eventRoles";
 
+/** Splits a text at unescaped commas. Backslashes stay, because filters need theirs. */
+export const splitList = (text = ""): string[] => text.match(/(?:\\.|[^\\,])+/gs) ?? [];
+
 /** Accepts an array or a comma-separated string, in which `\,` is a literal comma. */
 export const listOf = (value: string | string[] | undefined): string[] =>
   Array.isArray(value)
     ? value
-    : (value?.match(/(?:\\.|[^\\,])+/gs) ?? []).map((item) => item.trim().replace(/\\(.)/gs, "$1"));
+    : splitList(value).map((item) => item.trim().replace(/\\(.)/gs, "$1"));
 
 /** Returns a query's filters. A plain string is a single filter, even if it contains commas. */
 export const filtersOf = ({ filter }: Asked): string[] =>
@@ -74,7 +77,7 @@ export function shareOf(asked: Asked, of: Asked): string | null {
   const terms = [asked, of].map((one) => {
     const { metric, filter } = namedBy(one);
     const [aggregate = "count", ...others] = wantedBy(one);
-    const filters = listOf(filter);
+    const filters = typeof filter === "string" ? splitList(filter) : (filter ?? []);
     if (one.formula || others.length || filters.length > 1 || /[{}"\\]/.test(filters.join()))
       return null;
     const name = `${metric === "*" ? "*" : nameInFormula(metric)}${filters.length ? `{${filters[0]}}` : ""}`;

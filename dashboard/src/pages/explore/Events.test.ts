@@ -49,6 +49,11 @@ it("a search without matches names its text", () => {
   expect(shown({ search: "spring" }, [])).toContain("contains “spring”");
 });
 
+it("an event with a placeholder for its user links to its device", () => {
+  const list = shown({}, [{ ...event, user_id: "null", anonymous_id: "4f1c" }]);
+  expect(list).toContain(">4f1c</button>");
+});
+
 it("a weighted event says how many it counts as", () => {
   expect(shown({}, [{ ...event, weight: 10 }])).toContain("counts as 10 events");
   expect(shown({}, [event, { ...event, weight: 1 }])).not.toContain("counts as");

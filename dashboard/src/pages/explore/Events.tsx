@@ -1,7 +1,13 @@
 import { useInfiniteQuery } from "@tanstack/react-query";
 import { X } from "lucide-react";
 import type { Result } from "../../api/answers/useAnswer";
-import { type EventRecord, type EventsPage, events, named } from "../../api/events/events";
+import {
+  type EventRecord,
+  type EventsPage,
+  events,
+  named,
+  personOf,
+} from "../../api/events/events";
 import { merged, useNewEvents } from "../../api/events/useNewEvents";
 import { clock, moment, number } from "../../lib/format";
 import { LostNote } from "../../panels/LostNote";
@@ -198,7 +204,7 @@ function Event({
   tz: string;
   onUser: (user: string) => void;
 }) {
-  const who = event.user_id ?? event.anonymous_id;
+  const who = personOf(event);
   const place = [...new Set([event.source, event.device_type, event.country_code])]
     .filter(Boolean)
     .join(" · ");

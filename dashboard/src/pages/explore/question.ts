@@ -3,7 +3,7 @@
 import { type Answer, LIVE_ROWS_MAX, type MetricQuery, type Row } from "@tallymesh/react";
 import { z } from "zod";
 import { canCombine } from "../../api/answers/completeness";
-import { propertyInQuery } from "../../api/events/fieldNames";
+import { fullName, propertyInQuery } from "../../api/events/fieldNames";
 import type { Said } from "../../api/events/properties";
 import { SERIES_COLORS, type Series } from "../../charts/model";
 import { UNKNOWN } from "../../lib/format";
@@ -207,7 +207,8 @@ export function dimensionsOf(own: string[] = OF_EVENTS, said: string[] = []) {
   const names = new Set(counted);
   const others = said
     .map(propertyInQuery)
-    .filter((name) => !names.has(name) && !names.has(`properties.${name}`));
+    .filter((name) => !names.has(`properties.${name}`))
+    .filter((name) => !counted.map(fullName).includes(fullName(name)));
   // A metric without a country dimension can still be grouped by country while its raw events are
   // kept.
   const fields = said.length ? OF_EVENTS.filter((name) => !names.has(name)) : [];

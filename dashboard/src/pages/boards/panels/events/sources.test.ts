@@ -2,7 +2,7 @@ import type { Answer, Row } from "@tallymesh/react";
 import { describe, expect, it } from "vitest";
 import type { Asked } from "../../../../api/dashboards";
 import { groupSeries, totalSeries } from "../../../explore/question";
-import { sourcesOfSeries } from "./sources";
+import { sourcesOf, sourcesOfSeries } from "./sources";
 import { noteBehind, spanBehind } from "./span";
 
 const today = (time: string) => `2026-03-02T${time}:00.000Z`;
@@ -75,6 +75,13 @@ describe("the events behind a click", () => {
   it("leave out the drawn groups for Other", () => {
     const groups = [{ sku: "a|b" }, { sku: null }, { sku: "" }];
     expect(click("other", "10:00", {}, groups).filters).toEqual(['!sku:a\\|b||""']);
+  });
+
+  it("keep the escapes in the filters of a formula", () => {
+    const term = "buy{user_id:auth0\\|123,plan:a\\,b,path:{id\\}}";
+    const row = { values: { value: 2, [term]: 1 } };
+    const [source] = sourcesOf("value", { metric: "", formula: `${term} * 2` }, row);
+    expect(source?.query.filters).toEqual(["user_id:auth0\\|123", "plan:a\\,b", "path:{id}"]);
   });
 
   it("come with a note if the number is not their count", () => {

@@ -3,7 +3,7 @@ import { type Answer, filterFor, type MetricQuery, type Row } from "@tallymesh/r
 import type { Asked } from "../../../../api/dashboards";
 import type { Series } from "../../../../charts/model";
 import { beforeKey, groupKey, groupLabel, REST } from "../../../explore/question";
-import { aggregatesOf, inWords, listOf, queryOf } from "../../questions";
+import { aggregatesOf, inWords, queryOf, splitList } from "../../questions";
 
 /** One kind of events that a panel counts. */
 export interface Source {
@@ -48,7 +48,8 @@ export function sourcesOf(key: string, asked: Asked, row?: Row, group?: Row["gro
   const terms = Object.keys(row?.values ?? {}).filter((name) => name !== (asked.name || "value"));
   return terms.map((term) => {
     const [, quoted, plain = "*", filters] = TERM.exec(term) ?? [];
-    return source(term, quoted?.replace(/\\(.)/g, "$1") ?? plain, listOf(filters));
+    const own = splitList(filters?.replace(/\\\}/g, "}"));
+    return source(term, quoted?.replace(/\\(.)/g, "$1") ?? plain, own);
   });
 }
 
