@@ -263,6 +263,9 @@ async fn a_key_does_what_it_is_narrowed_to() {
         assert_eq!(watch(&named, what).await, 403, "{what}");
     }
     assert_eq!(watch(&british, "named=error_rate").await, 403, "it tells of every event");
+    let two = json!({"scopes": ["query"], "filter": ["!country_code:US,source:web"]});
+    let refused = with(&admin, node.request(Method::POST, "/v1/keys").json(&two)).await;
+    assert_eq!(refused.body["field"], "filter", "it would exclude nothing: {refused:?}");
     let (of_gb, _) =
         made(&node, &admin, json!({"scopes": ["query"], "filter": ["country_code:GB"]})).await;
     let first = async |what: &str, kind: &str| {

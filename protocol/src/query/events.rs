@@ -24,6 +24,7 @@ use crate::error::{ErrorCode, Problem, nearest};
 use crate::event::Event;
 use crate::filter::Filter;
 use crate::hash::ShardId;
+use crate::limits::IDENTITY_BYTES_MAX;
 use crate::time::rfc3339;
 use crate::weight::{Weight, events_of};
 pub use matcher::{Deciding, EventMatcher, TextsRead};
@@ -37,7 +38,7 @@ pub const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Maximum amount of data that a shard reads for one page, in bytes, besides the data that it
 /// shares with earlier pages.
 pub const SCAN_BYTES_MAX: u64 = 64 << 20;
-/// Maximum length of `search` and `user`, in bytes.
+/// Maximum length of `search`, in bytes.
 pub const SEARCH_BYTES_MAX: usize = 200;
 /// Time range if the query has none.
 const RANGE_DEFAULT: &str = "30d";
@@ -293,7 +294,11 @@ fn bad(field: &str, detail: impl Into<String>) -> Problem {
 
 /// Removes and returns a parameter that metric queries do not have. An empty value counts as
 /// missing.
-fn take(pairs: &mut Vec<(String, String)>, name: &str) -> Result<Option<String>, Problem> {
+fn take(
+    pairs: &mut Vec<(String, String)>,
+    name: &str,
+    bytes_max: usize,
+) -> Result<Option<String>, Problem> {
     let mut texts: Vec<String> = pairs
         .extract_if(.., |(said, _)| said == name)
         .map(|(_, text)| text)
@@ -306,9 +311,9 @@ fn take(pairs: &mut Vec<(String, String)>, name: &str) -> Result<Option<String>,
             format!("`{name}` occurs twice: name one metric, and use `filter` for the rest"),
         ));
     }
-    if text.as_ref().is_some_and(|text| text.len() > SEARCH_BYTES_MAX) {
-        let detail = format!("`{name}` is over {SEARCH_BYTES_MAX} bytes long");
-        return Err(bad(name, detail).limit(SEARCH_BYTES_MAX as u64));
+    if text.as_ref().is_some_and(|text| text.len() > bytes_max) {
+        let detail = format!("`{name}` is over {bytes_max} bytes long");
+        return Err(bad(name, detail).limit(bytes_max as u64));
     }
     Ok(text)
 }
@@ -329,7 +334,8 @@ impl EventsQuery {
         if pairs.iter().any(|(name, text)| name == "user" && text.is_empty()) {
             return Err(bad("user", "`user` is empty: give an id, or leave it out"));
         }
-        let (user, search) = (take(&mut pairs, "user")?, take(&mut pairs, "search")?);
+        let user = take(&mut pairs, "user", IDENTITY_BYTES_MAX)?;
+        let search = take(&mut pairs, "search", SEARCH_BYTES_MAX)?;
         let says = |name: &str| pairs.iter().any(|(said, text)| said == name && !text.is_empty());
         let defaults = [
             ("metric", "*", !says("metric")),

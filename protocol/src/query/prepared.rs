@@ -25,7 +25,7 @@ use super::request::{
 use crate::retention::Retention;
 use combine::combine;
 pub use exact::PARTS;
-pub use resolve::{NoEvents, Resolved, metric_for};
+pub use resolve::{NoEvents, Resolved, likely_typo, metric_for};
 
 /// One time range of the query: the requested one, or the earlier one for comparison.
 #[derive(Clone, Debug, PartialEq)]

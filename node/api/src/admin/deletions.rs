@@ -14,7 +14,7 @@ use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::log_format::FORMAT_TAKEN;
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
-use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams, parse_filters};
 use tallymesh_protocol::replay::DAYS_MAX;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use utoipa::ToSchema;
@@ -224,12 +224,7 @@ fn which(
     {
         return Err(bad(field.0, "it is empty"));
     }
-    let mut filters = asked
-        .filter
-        .iter()
-        .map(|text| Filter::parse(text))
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|why| bad("filter", why.to_string()))?;
+    let mut filters = parse_filters(&asked.filter)?;
     let is_of_profile = |name: &str| matches!(FieldRef::parse(name), FieldRef::Profile(_));
     if let Some(wide) = filters.iter().find(|it| is_of_profile(&it.dimension) && it.matches(None)) {
         let detail = format!(
@@ -239,6 +234,7 @@ fn which(
         );
         return Err(bad("filter", detail));
     }
+    let name = name_of(app, caller, asked, &filters)?;
     let of_import = asked.import.iter().map(|label| Filter {
         dimension: IMPORT_LABEL.to_owned(),
         negated: false,
@@ -268,7 +264,6 @@ fn which(
         .field("from")
         .limit(DAYS_MAX));
     }
-    let name = name_of(app, caller, asked, &filters[..asked.filter.len()])?;
     let which = ShardEventsQuery {
         tenant: caller.tenant.as_str().to_owned(),
         names: asked.event.clone().map(|name| [name].into()),

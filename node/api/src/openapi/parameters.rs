@@ -6,7 +6,7 @@ mod metric_query;
 
 use serde_json::{Value, json};
 use tallymesh_promql::limits::PROMQL_LOOKUPS_MAX;
-use tallymesh_protocol::limits::{DIMENSION_BYTES_MAX, FILTERS_MAX, ROWS_MAX};
+use tallymesh_protocol::limits::{DIMENSION_BYTES_MAX, FILTERS_MAX, IDENTITY_BYTES_MAX, ROWS_MAX};
 use tallymesh_protocol::query::events::{EVENTS_DEFAULT, EVENTS_MAX, PARAMETERS, SEARCH_BYTES_MAX};
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterIn};
@@ -309,7 +309,7 @@ fn events() -> Vec<Parameter> {
             }
             "user" => {
                 schema =
-                    json!({"type": "string", "maxLength": SEARCH_BYTES_MAX, "examples": ["ada"]});
+                    json!({"type": "string", "maxLength": IDENTITY_BYTES_MAX, "examples": ["ada"]});
                 "Only events with this `user_id` or `anonymous_id`."
             }
             "search" => {

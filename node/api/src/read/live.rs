@@ -41,6 +41,8 @@ use crate::openapi::{LiveParameters, LiveProblems};
 use crate::request::{check_names, once, query_pairs};
 use crate::{App, AppState, HttpProblem};
 
+/// How long a new subscription waits for the check of its names.
+const TYPO_CHECK_TIME_MAX: Duration = Duration::from_secs(1);
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -104,7 +106,7 @@ pub fn keep_live(app: AppState, mut context: Context) -> BoxFuture<'static, ()> 
 /// # Errors
 /// Like `GET /v1/query`, except for errors that only a shard can find; 422 for queries that cannot
 /// be watched, 429 if there are too many.
-fn watch(
+async fn watch(
     app: &App,
     caller: &Caller,
     watcher: &mut Watcher,
@@ -128,6 +130,15 @@ fn watch(
     }
     if query.limit > LIVE_ROWS_MAX {
         return Err(refused("limit", "too many rows for a live query").limit(LIVE_ROWS_MAX as u64));
+    }
+    // The other queries of the connection wait meanwhile. A typo that is not found in time is
+    // reported when the query is evaluated.
+    let checked =
+        tokio::time::timeout(TYPO_CHECK_TIME_MAX, app.queries.check_typos(caller, &query));
+    if let Ok(Err(problem)) = checked.await
+        && problem.code == ErrorCode::UnknownDimension
+    {
+        return Err(problem);
     }
     subscribe(app, caller, watcher, name, query.into())
 }
@@ -228,9 +239,12 @@ async fn get_live(
     }
     let mut watcher = app.live.watcher()?;
     for (i, (kind, text)) in queries.into_iter().enumerate() {
-        let watch = if kind == "named" { watch_named } else { watch };
-        watch(&app, &caller, &mut watcher, i.to_string(), text)
-            .map_err(|problem| about_query(i, problem))?;
+        let watched = if kind == "named" {
+            watch_named(&app, &caller, &mut watcher, i.to_string(), text)
+        } else {
+            watch(&app, &caller, &mut watcher, i.to_string(), text).await
+        };
+        watched.map_err(|problem| about_query(i, problem))?;
     }
     let last =
         headers.get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());

@@ -14,7 +14,7 @@ use tallymesh_actors::tail::{TAIL_FIELDS, Watched, Watcher};
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::limits::FILTERS_MAX;
+use tallymesh_protocol::query::request::parse_filters;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -102,13 +102,16 @@ async fn next(watcher: &mut Watcher, filters: &[Filter], life: &Life) -> Option<
 fn filters_of(params: &[(String, String)]) -> Result<Vec<Filter>, Problem> {
     let bad =
         |field: &str, detail: String| Problem::new(ErrorCode::BadParameter, detail).field(field);
-    let mut filters = Vec::new();
+    let mut texts = Vec::new();
     for (name, text) in params {
         if name != "filter" {
             return Err(bad(name, format!("there is no parameter `{name}` here"))
                 .did_you_mean(nearest(name, ["filter"])));
         }
-        let filter = Filter::parse(text).map_err(|e| bad("filter", e.to_string()))?;
+        texts.push(text.clone());
+    }
+    let filters = parse_filters(&texts)?;
+    for filter in &filters {
         let is_known = match FieldRef::parse(&filter.dimension) {
             FieldRef::Event
             | FieldRef::Source
@@ -129,12 +132,6 @@ fn filters_of(params: &[(String, String)]) -> Result<Vec<Filter>, Problem> {
                 TAIL_FIELDS.join(", ")
             );
             return Err(bad("filter", detail).did_you_mean(nearest(&filter.dimension, TAIL_FIELDS)));
-        }
-        filters.push(filter);
-        if filters.len() > FILTERS_MAX {
-            return Err(
-                bad("filter", format!("more than {FILTERS_MAX} filters")).limit(FILTERS_MAX as u64)
-            );
         }
     }
     Ok(filters)

@@ -2,18 +2,22 @@
 //! name, it is probably misspelt, and 0 would be a misleading answer.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::sync::Arc;
 
 use serde_json::{Map, Value};
+use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::answer::Answer;
 use tallymesh_protocol::query::events::{FoundEvent, Place, ShardEventsQuery};
-use tallymesh_protocol::query::prepared::PreparedQuery;
-use tallymesh_protocol::query::request::{MetricSelector, Partial};
+use tallymesh_protocol::query::prepared::{PreparedQuery, likely_typo};
+use tallymesh_protocol::query::request::{MetricQuery, MetricSelector, Partial};
 use tallymesh_protocol::time::DAY_MS;
 
-use super::Run;
+use super::{QueryService, Run};
+use crate::request::caller::Caller;
 
 /// Fields that are no error in a query of windows either, even if no event has them.
 const ALWAYS_KNOWN: &[FieldRef] =
@@ -28,7 +32,70 @@ const COUNT_LABELS: [&str; 6] = ["count", "events", "users", "unique", "sessions
 /// Maximum number of property names in an error message.
 const NAMES_SHOWN_MAX: usize = 12;
 
+impl QueryService {
+    /// Checks a query that is to be watched or kept for misspelt dimensions, without answering it.
+    ///
+    /// # Errors
+    /// 422 for a name that resembles a dimension, unless events have such a property; 429 or 504
+    /// if the node is too busy to look.
+    pub async fn check_typos(&self, caller: &Caller, query: &MetricQuery) -> Result<(), Problem> {
+        let agreed = self.agreed();
+        let is_doubtful =
+            |part: &MetricQuery| likely_typo(part, agreed.definitions_of(&caller.tenant)).is_some();
+        if !query.figures().iter().any(is_doubtful) {
+            return Ok(());
+        }
+        let prepared = self.prepare(caller, query.clone(), self.now_ms())?;
+        let timeout = self.timeout_of(&prepared);
+        let question = (QueryKind::Metric, prepared.clone() as Arc<dyn Display + Send + Sync>);
+        let check = |run: Run| async move { run.check_typos(&prepared).await };
+        self.start(caller, question, timeout, check).await
+    }
+}
+
 impl Run {
+    /// Refuses a name that resembles a dimension, unless a limited search finds such a property.
+    /// This comes before the events are counted, so that a typo does not cost a scan of them all.
+    ///
+    /// # Errors
+    /// 422 with the dimension that was probably meant.
+    pub(super) async fn check_typos(&self, prepared: &Arc<PreparedQuery>) -> Result<(), Problem> {
+        let parts = match prepared.parts() {
+            [] => std::slice::from_ref(prepared),
+            parts => parts,
+        };
+        let agreed = self.service().agreed();
+        let definitions = agreed.definitions_of(&self.caller().tenant);
+        for part in parts {
+            let shard_query = &part.current.shard_query;
+            let MetricSelector::Events(read) = &shard_query.metric else { continue };
+            let Some((name, problem)) = likely_typo(&part.query, definitions) else { continue };
+            // Another metric counts by this name, also where the raw events have expired.
+            if part.counted(definitions).is_some() {
+                continue;
+            }
+            let range = part.current.reads();
+            let saying = ShardEventsQuery {
+                names: read.names.clone(),
+                filters: vec![Filter::none_of(name, [None])],
+                from_ms: range.from_ms,
+                before: Place { time_ms: range.to_ms, shard: 0, number: 0 },
+                limit: 1,
+                ..ShardEventsQuery::all(&shard_query.tenant)
+            };
+            let router = &self.service().shared.router;
+            let answers = router.find_events(&saying, self.left() / 2, Partial::Allow).await;
+            // A shard that does not answer may have the property.
+            let is_missing = answers
+                .iter()
+                .all(|(_, found)| found.as_ref().is_ok_and(|it| it.events.is_empty()));
+            if is_missing && !self.occurs_nearby(part, saying).await {
+                return Err(problem);
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the properties a query names exist, if its answer has only zeros or nulls for
     /// them.
     ///
@@ -108,7 +175,10 @@ impl Run {
             if self.found(&saying).await.is_some_and(|found| found.is_empty())
                 && !self.occurs_nearby(prepared, saying).await
             {
-                return Err(unknown_property(parameter, name, &some));
+                let agreed = self.service().agreed();
+                let definitions = agreed.definitions_of(&self.caller().tenant);
+                let dimensions = definitions.dimensions_of(&prepared.query.metric);
+                return Err(unknown_property(parameter, name, &some, &dimensions));
             }
         }
         Ok(())
@@ -148,7 +218,12 @@ impl Run {
     }
 }
 
-fn unknown_property(parameter: &str, name: &str, events: &[FoundEvent]) -> Problem {
+fn unknown_property(
+    parameter: &str,
+    name: &str,
+    events: &[FoundEvent],
+    dimensions: &[String],
+) -> Problem {
     let asked = name.strip_prefix("properties.").unwrap_or(name);
     let refused = |detail| Problem::new(ErrorCode::UnknownDimension, detail).field(parameter);
     let properties = events.iter().filter_map(|event| event.record.properties.as_deref());
@@ -187,5 +262,5 @@ fn unknown_property(parameter: &str, name: &str, events: &[FoundEvent]) -> Probl
     }
     refused(format!("no event in this time range has `{asked}`"))
         .naming(&format!("; {there}"))
-        .did_you_mean(nearest(asked, names.iter().map(String::as_str)))
+        .did_you_mean(nearest(asked, names.iter().chain(dimensions).map(String::as_str)))
 }

@@ -105,6 +105,7 @@ impl Run {
     /// Problems that only the shards can find; 503 or 504 if a shard does not answer.
     pub async fn answer(&self, prepared: &Arc<PreparedQuery>) -> Result<Answer, Problem> {
         self.service.shared.metrics.evaluated.add(1);
+        self.check_typos(prepared).await?;
         // This comes first, because a replay may end after the shards have answered.
         let uncounted = self.uncounted(prepared);
         let mut answer = self.answer_from_best_source(prepared).await?;

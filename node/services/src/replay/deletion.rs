@@ -122,6 +122,24 @@ async fn check_exclusions(router: &ShardRouter, which: &ShardEventsQuery) -> Res
     Ok(())
 }
 
+/// Checks that a filter on `event_id` finds events only by their id. It also matches a property of
+/// that name, which thousands of events may share, such as the tickets for a concert.
+async fn check_ids(router: &ShardRouter, which: &ShardEventsQuery) -> Result<(), Problem> {
+    for filter in which.filters.iter().filter(|filter| filter.is_on_event_id() && !filter.negated) {
+        let property = Filter { dimension: "properties.event_id".to_owned(), ..filter.clone() };
+        let mut by_property = which.clone();
+        by_property.filters.push(property.clone());
+        if !count(router, &by_property, None).await?.is_empty() {
+            let detail = format!(
+                "`{filter}` also matches events by their property `event_id`: to delete those, \
+                 write `{property}`; to delete only by the id, add the filter `!{property}`"
+            );
+            return Err(bad(detail).field("filter"));
+        }
+    }
+    Ok(())
+}
+
 fn has_more(some: &ByShard, others: &ByShard) -> bool {
     some.iter().any(|(place, events)| others.get(place) < Some(events))
 }
@@ -292,6 +310,7 @@ pub async fn plan(
         return Err(bad("none of these events is still kept".to_owned()));
     };
     check_exclusions(router, &which).await?;
+    check_ids(router, &which).await?;
     let plain: BTreeSet<String> = by_day.keys().map(|(_, name)| name.clone()).collect();
     let bytes = |name: &String| 2 * name.len() + tenant.as_str().len() + NAME_OVERHEAD_BYTES;
     if plain.iter().map(bytes).sum::<usize>() > NAMES_BYTES_MAX {

@@ -428,6 +428,55 @@ async fn a_misspelt_exclusion_does_not_delete_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_reads_commas_in_filters_as_the_list_of_events_does() {
+    let node = TestNode::start().await;
+    let events = [("prod", "test"), ("staging", "test"), ("dev", "test"), ("dev", "a,b")]
+        .map(|(env, plan)| json!({"event": "a", "env": env, "plan": plan}));
+    assert_eq!(send(&node, None, &json!(events)).await, 4);
+    for filter in ["!env:prod|staging,plan:test", "env:dev,plan:test", r"plan:a\,b"] {
+        let listed = node.get(&format!("/v1/events?metric=a&filter={filter}")).await.body;
+        assert_eq!(listed["data"].as_array().map(Vec::len), Some(1), "{filter}: {listed}");
+        let which =
+            json!({"event": "a", "from": "2026-01-01", "filter": [filter], "dry_run": true});
+        let planned = node.post_json("/v1/events/delete", &which).await;
+        assert_eq!(planned.body["events"], 1, "{filter}: {planned:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_an_event_by_its_id_spares_those_with_such_a_property() {
+    let node = TestNode::start().await;
+    let events = [("42", 7), ("a", 42), ("b", 42)].map(|(id, concert)| {
+        json!({"event": "buy", "event_id": id, "properties": {"event_id": concert}})
+    });
+    assert_eq!(send(&node, None, &json!(events)).await, 3);
+    let plan = async |filter: Value| {
+        let which = json!({"from": "2026-01-01", "filter": filter, "dry_run": true});
+        node.post_json("/v1/events/delete", &which).await
+    };
+    let refused = plan(json!(["event_id:42"])).await;
+    assert!(refused.body["detail"].to_string().contains("!properties.event_id:42"), "{refused:?}");
+    assert_eq!(plan(json!(["properties.event_id:42"])).await.body["events"], 2);
+    assert_eq!(plan(json!(["event_id:42", "!properties.event_id:42"])).await.body["events"], 1);
+    assert_eq!(plan(json!(["event_id:a"])).await.body["events"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_placeholder_for_a_missing_id_is_not_forgotten_like_a_person() {
+    let node = TestNode::start().await;
+    let events = json!([{"event": "a", "user_id": "ada", "anonymous_id": "null"}]);
+    assert_eq!(send(&node, None, &events).await, 1);
+    for refused in [
+        answer(node.request(reqwest::Method::DELETE, "/v1/users/null")).await,
+        node.post_json("/v1/events/forget", &json!({"users": ["ada", "null"]})).await,
+    ] {
+        assert_eq!(refused.status, 422, "{refused:?}");
+        assert!(refused.body["detail"].to_string().contains("user_id:null"), "{refused:?}");
+    }
+    assert_eq!(node.get("/v1/events/deletions").await.body["data"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_filter_does_not_delete_events_for_what_was_not_stored_with_them() {
     let node =
         TestNode::start_with(|config| config.ingest.event_bytes_max = ByteSize::mib(2)).await;

@@ -154,6 +154,29 @@ async fn a_cluster_that_keeps_none_counts_and_says_so_and_may_change_its_mind() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn beside_an_exception_a_retention_of_zero_stores_no_ids_and_lists_no_events() {
+    let node = TestNode::start().await;
+    let exception = r#"{ error = { raw = "7d" } }"#;
+    node.set(json!({"retention.raw": "0s", "retention.metrics": exception})).await;
+    let event = |name: &str, mark: &str| json!({"event_id": mark, "event": name, "user_id": mark, "properties": {"note": mark}});
+    let sent = [event("signup", "a-secret"), event("error", "a-bug"), event("signup", "no-secret")];
+    assert!(node.post_ndjson(sent.map(|event| event.to_string()).join("\n")).await.is_ok());
+    assert_eq!(count(&node, "metric=signup").await, 2);
+    let kept = read(&node, "").await;
+    assert_eq!(ids(&kept), ["a-bug"]);
+    assert_eq!(kept[0]["properties"]["note"], "a-bug");
+
+    let (mut stored, mut folders) = (String::new(), vec![node.dir().to_owned()]);
+    while let Some(path) = folders.pop() {
+        match path.read_dir() {
+            Ok(entries) => folders.extend(entries.flatten().map(|entry| entry.path())),
+            Err(_) => stored += &String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()),
+        }
+    }
+    assert_eq!(["a-bug", "-secret"].map(|mark| stored.contains(mark)), [true, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_key_sees_events_of_its_tenant_and_one_that_is_narrowed_sees_numbers_only() {
     let node = TestNode::start().await;
     let made = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await;
@@ -339,6 +362,47 @@ async fn what_no_metric_has_is_counted_from_events_as_a_metric_counts_it() {
         ((404, "unknown_metric"), Some("purchase"))
     );
     many_users_and_accounts_are_counted_exactly(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_property_that_resembles_a_dimension_is_no_typo() {
+    let node = TestNode::start().await;
+    let event = json!({"event": "call", "service": "api", "county": "Kent"});
+    assert!(node.post_json("/v1/events", &event).await.is_ok());
+    let ask = async |query: &str| node.get(&format!("/v1/query?{query}")).await;
+    let services = ask("metric=call&range=1h&group_by=service").await;
+    assert_eq!(services.body["data"][0]["group"]["service"], "api", "{services:?}");
+    let twice = ask("formula=call*2&range=1h&filter=county:Kent").await;
+    assert_eq!(twice.body["data"][0]["values"]["value"].as_f64(), Some(2.0), "{twice:?}");
+    let live =
+        node.request(Method::GET, "/v1/live?query=metric=call%26range=1h%26group_by=service");
+    assert_eq!(live.send().await.expect("answered").status().as_u16(), 200);
+    let keep = async |name: &str| {
+        let path = format!("/v1/query/keep?metric=call&range=1h&group_by={name}");
+        answer(node.request(Method::POST, &path)).await
+    };
+    for slip in [
+        ask("metric=call&range=1h&group_by=contry_code").await,
+        ask("metric=call&range=1h&group_by=service,contry_code").await,
+        ask("metric=call&range=1h&filter=!contry_code:DE").await,
+        ask("metric=call&range=yesterday&group_by=contry_code").await,
+        ask("formula=call*2&range=1h&group_by=contry_code").await,
+        keep("contry_code").await,
+    ] {
+        let guess = slip.body["did_you_mean"].as_str();
+        assert_eq!((slip.status, guess), (422, Some("country_code")), "{slip:?}");
+    }
+    let kept = keep("service").await;
+    assert!(kept.is_ok(), "{kept:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_person_with_the_longest_id_can_be_listed() {
+    let node = TestNode::start().await;
+    let id = "u".repeat(1_024);
+    assert!(node.post_json("/v1/events", &json!({"event": "a", "user_id": id})).await.is_ok());
+    assert_eq!(read(&node, &format!("user={id}")).await.len(), 1);
+    assert_eq!(node.get(&format!("/v1/events?user={id}u")).await.status, 422);
 }
 
 /// Sends more users than a sketch counts exactly. Some are in several shards, and some events have

@@ -41,6 +41,7 @@ async fn accepted_events_are_seen_and_filters_hold() {
     let node = TestNode::start().await;
     let mut all = watch(&node, "").await;
     let mut mobile = watch(&node, "?filter=device_type:mobile&filter=!event:noise").await;
+    let mut joined = watch(&node, "?filter=!event:noise,device_type:mobile").await;
     node.post_json(
         "/v1/events",
         &json!([
@@ -59,6 +60,7 @@ async fn accepted_events_are_seen_and_filters_hold() {
     assert_eq!(seen[0]["properties"]["x"], "line\nbreak");
     assert_eq!(names(seen), ["a", "noise", "b", "c"]);
     assert_eq!(names(events(&mut mobile, 2).await.expect("events")), ["a", "c"]);
+    assert_eq!(names(events(&mut joined, 2).await.expect("events")), ["a", "c"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -95,30 +95,20 @@ impl Resolved {
     }
 
     /// Like [`Self::of`], for use when raw events are stored, so that any property can be queried.
+    /// Only the shards know whether a name is a property or a typo; see [`likely_typo`].
     ///
     /// # Errors
-    /// 422 for a name that is probably a typo.
+    /// 422 for a query that raw events cannot answer either.
     pub fn with_events(query: &MetricQuery, definitions: &DefinitionSet) -> Result<Self, Problem> {
         if query.counts_people() {
             people::check(query)?;
             return Ok(Self::of_events(query, definitions));
         }
-        match Self::of(query, definitions) {
-            Err(mut problem) => match &problem.did_you_mean {
-                Some(_) => {
-                    problem.detail.push_str(
-                        "; if events say it in a property, put `properties.` before its name",
-                    );
-                    Err(problem)
-                }
-                None => {
-                    let read = Self::of_events(query, definitions);
-                    check_past(query, &read)?;
-                    Ok(read)
-                }
-            },
-            resolved => resolved,
-        }
+        Self::of(query, definitions).or_else(|_| {
+            let read = Self::of_events(query, definitions);
+            check_past(query, &read)?;
+            Ok(read)
+        })
     }
 
     /// Resolves the names for a query that reads raw events, even if a metric could answer it.
@@ -166,6 +156,26 @@ impl Resolved {
             filters: Vec::new(),
         }
     }
+}
+
+/// Returns a name in the query that resembles a dimension of its metric, and the error to give
+/// unless events have such a property: `contry` is a typo, but `county` may be meant.
+pub fn likely_typo<'q>(
+    query: &'q MetricQuery,
+    definitions: &DefinitionSet,
+) -> Option<(&'q str, Problem)> {
+    let problem = Resolved::of(query, definitions).err();
+    let mut problem = problem.filter(|problem| problem.did_you_mean.is_some())?;
+    problem.detail.push_str("; if it is a rare property, put `properties.` before its name");
+    let dimensions = Dimensions {
+        metric: &query.metric,
+        names: definitions.dimensions_of(&query.metric),
+        has_event: definitions.get(&query.metric).is_none(),
+    };
+    // The error is about the first unknown name.
+    let mut names = query.group_by.iter().chain(query.filters.iter().map(|it| &it.dimension));
+    let name = names.find(|name| dimensions.find("group_by", name).is_err())?;
+    Some((name.as_str(), problem))
 }
 
 /// Refuses profile properties in a query with `as_of`, because profiles hold only current values.

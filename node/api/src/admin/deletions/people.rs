@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::event::person::PLACEHOLDERS;
 use tallymesh_protocol::limits::IDENTITY_BYTES_MAX;
 use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::time::rfc3339;
@@ -77,6 +78,7 @@ struct ForgottenAgain {
 /// Deletes a person's raw events and profile, so that they no longer appear in funnels, sessions,
 /// retention or paths. Existing counts are not affected. Resending the deleted events within
 /// `dedup.horizon` does not restore them. After that they are counted and stored, like new events.
+/// Placeholders for a missing id, such as `null` or `undefined`, are refused.
 #[utoipa::path(
     delete,
     path = "/v1/users/{user}",
@@ -186,6 +188,13 @@ async fn forget_here(app: &App, caller: &Caller, users: &[String]) -> Result<Del
     if users.iter().any(|user| user.is_empty() || user.len() > IDENTITY_BYTES_MAX) {
         return Err(bad("users", format!("an id has 1 to {IDENTITY_BYTES_MAX} bytes"))
             .limit(IDENTITY_BYTES_MAX as u64));
+    }
+    if let Some(id) = users.iter().find(|user| PLACEHOLDERS.contains(&user.as_str())) {
+        let detail = format!(
+            "`{id}` is what programs send for a missing id, so its events belong to many people; \
+             to delete them anyway: tallymesh events delete --from TIME --filter 'user_id:{id}'"
+        );
+        return Err(bad("users", detail));
     }
     app.router.prepare_change().await?;
     all_can(app)?;

@@ -126,7 +126,7 @@ impl Session {
                 () = self.app.life.drained() => break,
                 () = self.caller.ended() => return,
                 received = self.socket.recv() => match received {
-                    Some(Ok(Frame::Text(text))) => self.receive(text.as_str()),
+                    Some(Ok(Frame::Text(text))) => self.receive(text.as_str()).await,
                     Some(Ok(Frame::Binary(_))) => Some(
                         error(None, &bad("messages are JSON objects, as text"))
                     ),
@@ -156,16 +156,16 @@ impl Session {
     }
 
     /// Handles a message. Returns what to answer immediately, if anything.
-    fn receive(&mut self, text: &str) -> Option<String> {
+    async fn receive(&mut self, text: &str) -> Option<String> {
         let message: ClientMessage = match serde_json::from_str(text) {
             Ok(message) => message,
             Err(e) => return Some(error(None, &bad(&format!("the message is not valid: {e}")))),
         };
         let id = message.id.clone().or_else(|| message.unsubscribe.clone());
-        self.apply(message).err().map(|problem| error(id.as_deref(), &problem))
+        self.apply(message).await.err().map(|problem| error(id.as_deref(), &problem))
     }
 
-    fn apply(&mut self, message: ClientMessage) -> Result<(), Problem> {
+    async fn apply(&mut self, message: ClientMessage) -> Result<(), Problem> {
         match message {
             ClientMessage {
                 subscribe: Some(query),
@@ -184,7 +184,7 @@ impl Session {
                         bad("too many queries for one connection").limit(LIVE_QUERIES_MAX as u64)
                     );
                 }
-                watch(&self.app, &self.caller, &mut self.watcher, id.clone(), &query)?;
+                watch(&self.app, &self.caller, &mut self.watcher, id.clone(), &query).await?;
                 if let Some(last) = last_event_id.and_then(|last| EventId::parse(&last, 1)) {
                     self.watcher.resume_one(&id, &last);
                 }

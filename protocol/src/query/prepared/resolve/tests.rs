@@ -60,7 +60,7 @@ fn defined_metrics_have_their_own_dimensions_in_either_spelling() {
 }
 
 #[test]
-fn unknown_properties_are_read_from_events_except_misspelt_ones() {
+fn unknown_properties_are_read_from_events() {
     let ask = |text: &str| {
         let params = text.split('&').filter_map(|pair| pair.split_once('='));
         let query = MetricQuery::parse(
@@ -86,11 +86,27 @@ fn unknown_properties_are_read_from_events_except_misspelt_ones() {
         ask("metric=page_view&group_by=country&agg=sum(value)").expect("counted").selector,
         MetricSelector::Event("page_view".to_owned())
     );
-    let slip = ask("metric=page_view&group_by=contry_code").expect_err("a slip");
-    assert!(slip.did_you_mean.is_some() && slip.detail.contains("properties."), "{slip:?}");
+    let services = ask("metric=page_view&group_by=service").expect("it may be a property");
+    assert!(matches!(services.selector, MetricSelector::Events(_)), "{services:?}");
     assert!(ask("metric=page_view&group_by=properties.contry_code").is_ok());
     for text in ["metric=a&agg=sum(x),max(y)", "metric=a&agg=sum(x),max", "metric=a&agg=count(x)"] {
         assert_eq!(ask(text).expect_err(text).field.as_deref(), Some("agg"));
+    }
+}
+
+#[test]
+fn a_name_that_resembles_a_dimension_is_a_likely_typo() {
+    let typo = |group_by: &str| {
+        let pairs = [("metric", "page_view"), ("range", "1h"), ("group_by", group_by)];
+        let query = MetricQuery::parse(&QueryParams::from_pairs(pairs).expect("names"));
+        likely_typo(&query.expect("valid"), &DefinitionSet::default())
+            .map(|(name, problem)| (name.to_owned(), problem))
+    };
+    let (name, slip) = typo("event,device,contry_code").expect("a slip");
+    assert_eq!(name, "contry_code");
+    assert!(slip.did_you_mean.is_some() && slip.detail.contains("properties."), "{slip:?}");
+    for name in ["country", "plan", "properties.contry_code"] {
+        assert_eq!(typo(name), None);
     }
 }
 
@@ -162,7 +178,6 @@ fn an_ad_hoc_query_can_be_saved_as_a_metric() {
         ("metric=signup&agg=users(account)", "agg"),
         ("metric=signup&filter=user_id:ada", "filter"),
         ("metric=signup&exact=1&agg=users", "exact"),
-        ("metric=signup&group_by=contry", "group_by"),
     ] {
         assert_eq!(keep(text).expect_err(text).field.as_deref(), Some(field), "{text}");
     }
