@@ -30,7 +30,10 @@ pub const SNAPSHOTS_KEPT_MS: i64 = 3_600_000;
 /// their query, and their clock may be behind. This matters most when their own query has triggered
 /// the publication.
 const SAID_OLDER_MS: i64 = 60_000;
-/// Maximum number of snapshots of one table, whatever their age.
+/// The first snapshot is backdated by this many milliseconds. DuckDB fails if a table has none from
+/// before its transaction, which may have waited minutes for this table and others.
+const FIRST_SAID_OLDER_MS: i64 = 300_000;
+/// Maximum number of snapshots that a publication takes over, whatever their age.
 const SNAPSHOTS_MAX: usize = 100;
 /// Id of the time column, by which files are partitioned in every table.
 const TIME_ID: i64 = 3;
@@ -125,6 +128,7 @@ struct Manifest {
 /// A snapshot as it was published. It never changes, because ClickHouse remembers the snapshots that
 /// it has seen, and fails if one of them gets another schema.
 struct Snapshot {
+    id: i64,
     /// Its time in the metadata, UTC milliseconds.
     time_ms: i64,
     /// Name of its manifest list.
@@ -138,8 +142,7 @@ pub struct Table {
     /// Location as readers see it.
     location: String,
     of: TableOf,
-    /// The columns. New ones are only appended, so older files lack the last ones. The schema id is
-    /// the number of property columns.
+    /// The columns. New ones are only appended, so older files lack the last ones.
     columns: Arc<Value>,
     own_columns: usize,
     /// The manifests of the newest snapshot. Only these are used again: older ones may have been
@@ -166,7 +169,7 @@ pub struct Publication {
 impl Table {
     pub fn new(of: TableOf, location: String) -> Self {
         let schema = if of == TableOf::Events { &events::SCHEMA } else { &schema::SCHEMA };
-        let columns = columns::columns(schema, 0).into();
+        let columns = columns::columns(schema).into();
         Self {
             location,
             of,
@@ -178,13 +181,20 @@ impl Table {
         }
     }
 
+    /// Continues after a version that an earlier publisher has written. ClickHouse reads the highest
+    /// one, and remembers each by its name.
+    #[must_use]
+    pub fn after(self, version: i64) -> Self {
+        Self { version, ..self }
+    }
+
     /// Adds new property columns. Returns whether there were any.
     fn widen(&mut self, own: &PropertyColumns) -> bool {
         if self.of == TableOf::Events
             && own.len() > self.own_columns
             && let Ok(schema) = events::columns::schema(own.iter().enumerate())
         {
-            self.columns = columns::columns(&schema, own.len()).into();
+            self.columns = columns::columns(&schema).into();
             self.own_columns = own.len();
             return true;
         }
@@ -210,9 +220,16 @@ impl Table {
         let past = self.snapshots.partition_point(|snapshot| snapshot.time_ms <= now_ms);
         let is_due = is_wider || past == 0 || past < self.snapshots.len();
         self.snapshots.truncate(past);
-        let mut files = Vec::new();
+        let now_ms =
+            now_ms.saturating_sub(if past == 0 { FIRST_SAID_OLDER_MS } else { SAID_OLDER_MS });
+        // The files of expired snapshots are deleted, so even a quiet table has to stop listing them.
+        let has_expired = self.expire_snapshots(now_ms);
+        // ClickHouse looks up the schema of a manifest's files by the snapshot that wrote it. All
+        // are written again together, or they would take turns for ever, even in a quiet table.
+        let is_listed = |old: &Manifest| self.snapshots.iter().any(|one| one.id == old.version);
+        let (may_reuse, mut files) = (unused.iter().all(is_listed), Vec::new());
         for group in groups::groups(parts.iter().flat_map(|part| &part.files).collect()) {
-            let has_same = |old: &Manifest| old.files.iter().eq(group.iter().copied());
+            let has_same = |old: &Manifest| may_reuse && old.files.iter().eq(group.iter().copied());
             if let Some(position) = unused.iter().position(has_same) {
                 self.manifests.push(unused.swap_remove(position));
                 continue;
@@ -226,7 +243,6 @@ impl Table {
         }
         let all = || self.manifests.iter().flat_map(|manifest| &manifest.files);
         let (rows, data_files) = (all().map(|file| file.rows).sum(), all().count() as u64);
-        let now_ms = now_ms.saturating_sub(SAID_OLDER_MS);
         let has_changed = is_due || !files.is_empty() || !unused.is_empty();
         if has_changed {
             let content = self.list(version);
@@ -235,15 +251,13 @@ impl Table {
             let time_ms = self.snapshots.last().map_or(now_ms, |last| now_ms.max(last.time_ms + 1));
             let description = json!({
                 "snapshot-id": version, "sequence-number": version, "timestamp-ms": time_ms,
-                "schema-id": self.own_columns,
+                "schema-id": self.columns["schema-id"],
                 "manifest-list": format!("{}/{list}", self.location),
                 "summary": summary(parts, rows, data_files, all().map(|file| file.bytes).sum()),
             });
             let schema = self.columns.clone();
-            self.snapshots.push(Snapshot { time_ms, list, schema, description });
-        }
-        // The files of expired snapshots are deleted, so even a quiet table has to stop listing them.
-        if !self.expire_snapshots(now_ms) && !has_changed {
+            self.snapshots.push(Snapshot { id: version, time_ms, list, schema, description });
+        } else if !has_expired {
             return None;
         }
         self.version = version;
@@ -284,7 +298,7 @@ impl Table {
         };
         let records: Vec<Record> = files.iter().map(entry).collect();
         let spec = self.partition_fields().to_string();
-        let (columns, id) = (self.columns.to_string(), self.own_columns.to_string());
+        let (columns, id) = (self.columns.to_string(), self.columns["schema-id"].to_string());
         let facts = [
             ("schema", columns.as_str()),
             ("schema-id", &id),
@@ -339,8 +353,7 @@ impl Table {
     }
 
     fn metadata(&self, current: &Snapshot) -> Value {
-        let (id, current_id) =
-            (digest(self.location.as_bytes()), &current.description["snapshot-id"]);
+        let id = digest(self.location.as_bytes());
         let snapshots: Vec<&Value> = self.snapshots.iter().map(|one| &one.description).collect();
         let mut schemas: Vec<&Value> =
             self.snapshots.iter().rev().map(|one| &*one.schema).collect();
@@ -361,7 +374,7 @@ impl Table {
             "last-updated-ms": current.time_ms,
             "last-column-id": ids(&self.columns).max(),
             "schemas": schemas,
-            "current-schema-id": self.own_columns,
+            "current-schema-id": self.columns["schema-id"],
             "partition-specs": [{"spec-id": 0, "fields": self.partition_fields()}],
             "default-spec-id": 0,
             "last-partition-id": MONTH_ID,
@@ -376,8 +389,8 @@ impl Table {
                 // The files belong to the shards, so Spark must not clean up among them.
                 "gc.enabled": "false",
             },
-            "current-snapshot-id": current_id,
-            "refs": {"main": {"snapshot-id": current_id, "type": "branch"}},
+            "current-snapshot-id": current.id,
+            "refs": {"main": {"snapshot-id": current.id, "type": "branch"}},
             "snapshots": snapshots,
             "snapshot-log": snapshots.iter().copied().map(log).collect::<Vec<Value>>(),
             "metadata-log": [],

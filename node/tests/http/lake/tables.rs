@@ -493,7 +493,7 @@ async fn a_table_on_the_disk_is_withdrawn_while_it_cannot_be_updated() {
         config.lake.tables = vec!["default.events".to_owned()];
     })
     .await;
-    let table = node.dir().join("tables/default/events");
+    let table = Path::new(&node.config.node.data_dir).join("tables/default/events");
     let [hint, obstacle, link] =
         ["metadata/version-hint.text", "metadata/version-hint.text.part", "data/0-1.parquet"]
             .map(|name| table.join(name));

@@ -5,10 +5,14 @@ use parquet::basic::{ConvertedType, Type as Physical};
 use parquet::schema::types::Type;
 use serde_json::{Value, json};
 
+use crate::digest;
+
 /// Returns all columns of a file's schema. None may be left out, because readers refuse files that
 /// have more columns than their table.
-pub fn columns(schema: &Type, id: usize) -> Value {
-    let fields: Vec<Value> = schema.get_fields().iter().map(|field| column(field)).collect();
+pub fn columns(schema: &Type) -> Value {
+    let fields: Value = schema.get_fields().iter().map(|field| column(field)).collect();
+    // Readers remember schemas by id, and a restored cluster may give a table other columns.
+    let id = u32::from_str_radix(&digest(fields.to_string().as_bytes())[..7], 16).unwrap_or(0);
     json!({"type": "struct", "schema-id": id, "fields": fields})
 }
 

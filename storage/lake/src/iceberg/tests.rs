@@ -201,6 +201,34 @@ fn a_quiet_table_lists_a_snapshot_for_an_hour_after_it_was_replaced() {
 }
 
 #[test]
+fn a_manifest_is_written_again_when_its_snapshot_expires() {
+    let (mut table, own, mut written) = (table(), PropertyColumns::default(), Vec::new());
+    for minute in 0..300 {
+        let parts = [long_part(0..500, &format!("copy{}", minute.min(70)))];
+        let Some(next) = table.next(&parts, &own, NOW_MS + minute * 60_000) else { continue };
+        let listed = next.metadata["snapshots"].as_array().expect("a list");
+        for manifest in &table.manifests {
+            assert!(listed.iter().any(|one| one["snapshot-id"] == manifest.version), "{minute}");
+        }
+        written.push((minute, next.files.len()));
+    }
+    let whole = written.iter().filter(|(_, files)| *files > 2).map(|(minute, _)| *minute);
+    assert_eq!(Vec::from_iter(whole), [0, 61, 122], "the manifest of the 500 files");
+    assert_eq!(written.last(), Some(&(182, 0)), "the table comes to rest");
+}
+
+#[test]
+fn different_columns_have_different_schema_ids() {
+    let [one, same, other] = ["page", "page", "plan"].map(|name| {
+        let mut own = PropertyColumns::default();
+        assert!(own.add(name, Kind::Text));
+        let next = Table::new(TableOf::Events, String::new()).next(&[], &own, NOW_MS);
+        next.expect("there was none").metadata["current-schema-id"].as_i64().expect("a number")
+    });
+    assert!(one == same && one != other && i32::try_from(one).is_ok());
+}
+
+#[test]
 fn a_new_column_changes_no_snapshot_that_was_published() {
     let mut table = Table::new(TableOf::Events, String::new());
     let mut own = PropertyColumns::default();
@@ -217,7 +245,7 @@ fn a_snapshot_from_a_clock_that_was_ahead_is_replaced() {
     let (mut table, parts, own) = (table(), [part(0, &["f"])], PropertyColumns::default());
     let ahead = table.next(&parts, &own, NOW_MS + 24 * SNAPSHOTS_KEPT_MS).expect("it is new");
     let next = table.next(&parts, &own, NOW_MS).expect("although the files are the same");
-    assert_eq!(next.metadata["snapshots"][0]["timestamp-ms"], NOW_MS - SAID_OLDER_MS);
+    assert_eq!(next.metadata["snapshots"][0]["timestamp-ms"], NOW_MS - FIRST_SAID_OLDER_MS);
     assert!(next.version > ahead.version && table.next(&parts, &own, NOW_MS).is_none());
 }
 
@@ -270,7 +298,7 @@ fn a_table_of_events_gets_columns_for_properties_and_keeps_them() {
         let next = table
             .next(&[part(0, &[name])], &own, NOW_MS + 60_000 * minute as i64)
             .expect("it changed");
-        let (metadata, id) = (next.metadata, json!(minute + 1));
+        let (metadata, id) = (next.metadata, table.columns["schema-id"].clone());
         assert_eq!(
             (
                 &metadata["current-schema-id"],

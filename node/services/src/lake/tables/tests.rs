@@ -335,6 +335,15 @@ async fn a_table_is_updated_after_the_clock_was_set_back() {
     assert_eq!(publisher.update(node.now_ms() + DAY_MS).await.failure, None);
     assert!(publisher.tables.next_due(&mut publisher.work).is_some());
     assert!(publisher.tables.ask(&publisher.name, node.now_ms()).is_none());
+
+    // ClickHouse reads the highest version, so the next process has to write a higher one.
+    let mut restarted = Publisher::on(&node);
+    restarted.update(node.now_ms()).await;
+    let [ahead, next] = [publisher, restarted].map(|of| {
+        let published = of.tables.known.lock()[&of.name].published.clone();
+        published.expect("published").metadata["last-sequence-number"].as_i64()
+    });
+    assert!(next > ahead, "{next:?}, {ahead:?}");
     node.router.shutdown().await;
 }
 

@@ -1,6 +1,7 @@
 //! Writes the next version of a table's metadata, from the parts of all shards.
 
 use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
 
 use futures::future::try_join_all;
 use tallymesh_lake::iceberg::{Publication, ShardPart, Table};
@@ -31,10 +32,13 @@ impl Tables {
             // Another node may have withdrawn it, and deleted files of its snapshots.
             work.tables.remove(name);
         }
-        let table = work
-            .tables
-            .entry(name.clone())
-            .or_insert_with(|| Table::new(name.of, self.place.location(&folder)));
+        let table = match work.tables.entry(name.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let table = Table::new(name.of, self.place.location(&folder));
+                entry.insert(table.after(self.highest_version(&folder).await))
+            }
+        };
         let Some(next) = table.next(parts, &own_columns, now_ms) else {
             let Some(last) = last else {
                 work.tables.remove(name);
@@ -76,6 +80,16 @@ impl Tables {
             }
         }
         published.map(|(published, _)| published)
+    }
+
+    /// The highest version in a table's folder. Versions follow the clock, so this only matters if
+    /// that was ahead, and the table is also written if the listing fails.
+    async fn highest_version(&self, folder: &str) -> i64 {
+        let found = self.place.find(&format!("{folder}/metadata")).await.unwrap_or_default();
+        let version = |(file, _): &(String, i64)| {
+            file.strip_suffix(".metadata.json")?.rsplit_once("/v")?.1.parse::<u32>().ok()
+        };
+        found.iter().filter_map(version).max().map_or(0, i64::from)
     }
 
     /// Writes the files of a new version. Returns those of them that later versions need. The
