@@ -13,6 +13,8 @@ pub struct Refusal {
     pub code: &'static str,
     message: String,
     hint: Option<String>,
+    /// The function of PostgreSQL that raises this error, where drivers recognise it by that.
+    routine: Option<&'static str>,
     place: Option<Position>,
     /// `place` as a character offset in the client's text, from 1.
     at: Option<usize>,
@@ -47,7 +49,12 @@ const KINDS: [(&str, &str); 7] = [
 
 impl Refusal {
     pub fn new(code: &'static str, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), hint: None, place: None, at: None, is_last: false }
+        let message = message.into();
+        Self { code, message, hint: None, routine: None, place: None, at: None, is_last: false }
+    }
+
+    pub fn routine(self, routine: &'static str) -> Self {
+        Self { routine: Some(routine), ..self }
     }
 
     pub fn hint(self, hint: impl Into<String>) -> Self {
@@ -81,6 +88,7 @@ impl Refusal {
             (b'M', self.message.clone()),
         ];
         fields.extend(self.hint.clone().map(|hint| (b'H', hint)));
+        fields.extend(self.routine.map(|routine| (b'R', routine.to_owned())));
         fields.extend(self.at.map(|at| (b'P', at.to_string())));
         for (_, text) in &mut fields {
             text.retain(|c| c != '\0');
@@ -120,14 +128,7 @@ impl From<Problem> for Refusal {
         let hint = problem
             .retry_after_ms
             .map(|after| format!("Try again in {} s.", after.div_ceil(1_000)));
-        Self {
-            code,
-            message: problem.detail,
-            hint,
-            place: problem.position,
-            at: None,
-            is_last: false,
-        }
+        Self { hint, place: problem.position, ..Self::new(code, problem.detail) }
     }
 }
 

@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage};
 
 use super::sql;
-use crate::http::harness::{TestNode, in_time};
+use crate::http::harness::{TestNode, in_time, pause};
 
 async fn node(change: impl FnOnce(&mut Config)) -> Option<TestNode> {
     let change = |config: &mut Config| {
@@ -405,6 +405,57 @@ async fn the_password_is_a_key_and_says_whose_data_it_is() {
         let client = connect(&node, &format!("password={password}")).await.expect("let in");
         assert_eq!(told(&client, "select count(*) from events").await, [count]);
     }
+}
+
+/// Sends messages, each a type and its content, and returns all that comes until the node is ready.
+async fn exchange(stream: &mut TcpStream, messages: &[(&str, &[u8])]) -> String {
+    for (kind, content) in messages {
+        let length = (content.len() as u32 + 4).to_be_bytes();
+        stream.write_all(&[kind.as_bytes(), &length, content].concat()).await.expect("sent");
+    }
+    let mut answer = Vec::new();
+    while !answer.ends_with(b"Z\0\0\0\x05I") {
+        assert!(in_time("an answer", stream.read_buf(&mut answer)).await.expect("read") > 0);
+    }
+    String::from_utf8_lossy(&answer).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_driver_that_remembers_columns_is_told_to_prepare_again_when_they_change() {
+    let Some(node) = node(|_| {}).await else { return };
+    send(&node).await;
+    let client = connect(&node, "").await.expect("let in");
+    let all = in_time("a plan", client.prepare("select * from events")).await.expect("prepared");
+    // JDBC has only the first portal of a statement described.
+    let address = node.node().postgres_address().expect("a port");
+    let mut stream = TcpStream::connect(address).await.expect("connected");
+    exchange(&mut stream, &[("", b"\0\x03\0\0user\0a\0\0")]).await;
+    let [parse, bind, describe, execute, sync]: [(&str, &[u8]); 5] = [
+        ("P", b"all\0select * from events\0\0\0"),
+        ("B", b"\0all\0\0\0\0\0\0\0"),
+        ("D", b"P\0"),
+        ("E", b"\0\0\0\0\0"),
+        ("S", b""),
+    ];
+    exchange(&mut stream, &[parse, bind, describe, execute, sync]).await;
+    assert!(exchange(&mut stream, &[bind, execute, sync]).await.contains("SELECT 3"));
+
+    let plan = json!({"name": "plans", "event": ["buy"], "dimensions": ["plan"]});
+    assert!(node.post_json("/v1/definitions", &plan).await.is_ok());
+    let event = json!({"event": "buy", "properties": {"plan": "pro"}});
+    assert!(node.post_json("/v1/events", &event).await.is_ok());
+    in_time("the new column", async {
+        while client.simple_query("select plan from events").await.is_err() {
+            pause().await;
+        }
+    })
+    .await;
+    let answer = exchange(&mut stream, &[bind, execute, sync]).await;
+    assert!(answer.contains("RevalidateCachedQuery"), "{answer:?}");
+    let error = in_time("an error", client.query(&all, &[])).await.expect_err("other columns");
+    assert_eq!(error.as_db_error().and_then(|it| it.routine()), Some("RevalidateCachedQuery"));
+    // A client that asks for the columns each time, as libpq does, needs no error.
+    assert!(exchange(&mut stream, &[bind, describe, execute, sync]).await.contains("SELECT 4"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,7 @@ impl Connection {
         sql.truncate(statements.first().map_or(0, |statement| statement.end));
         // A statement replaces one of the same name.
         self.prepared.remove(&name);
-        let prepared = Prepared { sql, types: asked.type_oids, columns: None };
+        let prepared = Prepared::new(sql, asked.type_oids);
         self.make_room(self.prepared.len(), name.len() + prepared.bytes())?;
         self.prepared.insert(name, prepared);
         send(&ParseComplete::new(), &mut self.out);
@@ -53,6 +53,7 @@ impl Connection {
             values: values.collect(),
             binary: asked.result_column_format_codes.iter().map(|format| *format == 1).collect(),
             expected: prepared.columns.clone(),
+            statement: Some(statement),
             ..Portal::new(prepared.sql.clone())
         };
         self.portals.remove(&name);
@@ -82,9 +83,18 @@ impl Connection {
             Some(rows) => Some(rows.columns.clone()),
             None => self.columns(&mut portal).await?,
         };
+        // Before a portal has run, the types of its columns do not reflect its parameters.
+        self.note_described(&portal, columns.as_deref().filter(|_| portal.rows.is_some()));
         self.portals.insert(name.to_owned(), portal);
         self.send_columns(columns.as_ref());
         Ok(())
+    }
+
+    fn note_described(&mut self, portal: &Portal, columns: Option<&[u8]>) {
+        if let Some(statement) = self.statement_of(portal) {
+            // Copied, because they share their buffer with the first rows.
+            statement.portal_columns = columns.map(Bytes::copy_from_slice);
+        }
     }
 
     fn send_columns(&mut self, columns: Option<&Bytes>) {
@@ -144,7 +154,14 @@ impl Connection {
             // Outside a transaction the remaining rows can never be fetched, so they need not be
             // computed.
             let is_all = self.status == TransactionStatus::Idle && self.session.input.has_sync();
+            if !is_described && portal.expected.is_none() {
+                portal.expected =
+                    self.statement_of(&portal).and_then(|of| of.portal_columns.clone());
+            }
             self.begin(&mut portal, command, Some(max).filter(|max| is_all && *max > 0)).await?;
+            if is_described {
+                self.note_described(&portal, portal.rows.as_ref().map(|rows| &rows.columns[..]));
+            }
         }
         self.send_rows(&mut portal, max, is_described, "SELECT").await?;
         self.portals.insert(name.to_owned(), portal);

@@ -22,11 +22,16 @@ pub struct Prepared {
     pub types: Vec<u32>,
     /// Columns as described to the client.
     pub columns: Option<Bytes>,
+    /// Columns of the last of its portals that was described. JDBC asks only for the first, and
+    /// reads the rows of later ones by these.
+    pub portal_columns: Option<Bytes>,
 }
 
 /// A bound statement, and its result once it runs.
 pub struct Portal {
     pub sql: String,
+    /// Name of the prepared statement that it was bound from.
+    pub statement: Option<String>,
     pub types: Vec<u32>,
     pub values: Vec<PgValue>,
     pub binary: Vec<bool>,
@@ -39,6 +44,10 @@ pub struct Portal {
 }
 
 impl Prepared {
+    pub fn new(sql: String, types: Vec<u32>) -> Self {
+        Self { sql, types, columns: None, portal_columns: None }
+    }
+
     pub fn bytes(&self) -> usize {
         self.sql.len() + size_of_val(&self.types[..])
     }
@@ -51,7 +60,8 @@ impl Portal {
             .iter()
             .map(|value| size_of_val(value) + value.bytes.as_ref().map_or(0, Vec::len))
             .sum::<usize>();
-        self.sql.len() + size_of_val(&self.types[..]) + self.binary.len() + values
+        let texts = self.sql.len() + self.statement.as_ref().map_or(0, String::len);
+        texts + size_of_val(&self.types[..]) + self.binary.len() + values
     }
 
     /// Returns when rows were last read, or `None` if no more rows are pending.
@@ -62,6 +72,7 @@ impl Portal {
     pub fn new(sql: String) -> Self {
         Self {
             sql,
+            statement: None,
             types: Vec::new(),
             values: Vec::new(),
             binary: Vec::new(),
@@ -74,6 +85,11 @@ impl Portal {
 }
 
 impl Connection {
+    /// The statement that a portal was bound from, unless another has taken its name since.
+    pub(super) fn statement_of(&mut self, portal: &Portal) -> Option<&mut Prepared> {
+        self.prepared.get_mut(portal.statement.as_ref()?).filter(|of| of.sql == portal.sql)
+    }
+
     /// Returns the command that a portal runs. `EXECUTE` resolves to the statement that it names.
     ///
     /// # Errors
@@ -120,6 +136,7 @@ impl Connection {
 
 pub fn no_statement(name: &str) -> Refusal {
     Refusal::new(NO_STATEMENT, format!("prepared statement \"{name}\" does not exist"))
+        .routine("FetchPreparedStatement")
 }
 
 pub fn no_cursor(name: &str) -> Refusal {

@@ -52,9 +52,9 @@ impl Connection {
         {
             // The columns have changed, for example because a new property became a column. This
             // error makes drivers prepare the statement again.
-            return Err(
-                Refusal::new(NOT_SUPPORTED, "cached plan must not change result type").into()
-            );
+            return Err(Refusal::new(NOT_SUPPORTED, "cached plan must not change result type")
+                .routine("RevalidateCachedQuery")
+                .into());
         }
         portal.rows = Some(rows);
         Ok(())

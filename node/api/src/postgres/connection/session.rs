@@ -139,7 +139,7 @@ impl Connection {
                     let detail = format!("prepared statement \"{name}\" already exists");
                     return Err(Refusal::new(DUPLICATE_STATEMENT, detail).into());
                 }
-                let prepared = Prepared { sql: query.clone(), types: Vec::new(), columns: None };
+                let prepared = Prepared::new(query.clone(), Vec::new());
                 self.make_room(self.prepared.len(), name.len() + prepared.bytes())?;
                 self.prepared.insert(name.clone(), prepared);
                 "PREPARE"
