@@ -178,7 +178,7 @@ function Letter({
         <button
           type="button"
           disabled={letter.truncated || isBusy}
-          title={letter.truncated ? "Too large to be kept whole" : undefined}
+          title={letter.truncated ? "This event was not kept whole" : undefined}
           onClick={onRetry}
           className="rounded border border-line px-2 py-0.5 text-xs hover:bg-raised disabled:opacity-40"
         >

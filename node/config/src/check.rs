@@ -292,7 +292,10 @@ impl Config {
             Period::minutes(10),
         )?;
         size("dead_letters.bytes_max", self.dead_letters.bytes_max, ByteSize::mib(1))?;
-        size("dead_letters.event_bytes_max", self.dead_letters.event_bytes_max, ByteSize(256))?;
+        // 0 keeps only the reasons, for those who must not store people's ids.
+        if self.dead_letters.event_bytes_max != ByteSize(0) {
+            size("dead_letters.event_bytes_max", self.dead_letters.event_bytes_max, ByteSize(256))?;
+        }
         if self.dead_letters.event_bytes_max > ByteSize::mib(1) {
             return invalid("dead_letters.event_bytes_max", "is over 1MiB; choose less");
         }

@@ -93,6 +93,7 @@ fn what_is_not_toml_is_a_string_and_what_must_be_text_stays_text() {
     assert_eq!(set("windows.lateness=90s").expect("valid").windows.lateness, Period::seconds(90));
     assert_eq!(set("node.name=7").expect("valid").node.name, "7");
     assert_eq!(set("node.name=\"quoted\"").expect("valid").node.name, "quoted");
+    assert!(set("dead_letters.event_bytes_max=0").is_ok());
     assert_eq!(
         set("ingest.event_bytes_max=2048").expect("valid").ingest.event_bytes_max,
         ByteSize::kib(2)

@@ -123,9 +123,15 @@ impl PanelMetrics {
         // With another retention than its events, queries would not use the metric, and it might
         // keep values that an exception in `[retention]` is meant to delete.
         let retention = agreed.retention_of(tenant, &definition.name);
-        let is_of_use = alone.ok().and_then(|alone| prepared.counted(&alone)).is_some_and(|of| {
-            of.events.iter().all(|event| agreed.retention_of(tenant, event) == retention)
-        });
+        let own = state.own_retention();
+        let is_alike = |event: &String| {
+            agreed.retention_of(tenant, event) == retention
+                && own.of(tenant.as_str(), event).raw >= own.others.raw
+        };
+        let is_of_use = alone
+            .ok()
+            .and_then(|alone| prepared.counted(&alone))
+            .is_some_and(|of| of.events.iter().all(is_alike));
         let key = (tenant.clone(), definition.name.clone());
         // A metric with more dimensions would have served this query as well. If somebody removed
         // such a metric, this one is not wanted either.

@@ -185,8 +185,14 @@ where
     let took = now.saturating_sub(started);
     let status = response.status();
     app.metrics.answered(route, &method, status.as_u16(), now, took);
-    log(&id, &method, &path, status, code, took);
+    log(&id, &method, without_person(route, &path), status, code, took);
     response
+}
+
+/// The path for the log. One with a person's id is replaced by its route, because logs are kept
+/// after that person was forgotten.
+fn without_person<'a>(route: &'a str, path: &'a str) -> &'a str {
+    if route.contains("{user}") { route } else { path }
 }
 
 /// Logs a request without its query string, which may contain a key.
@@ -307,6 +313,12 @@ mod tests {
     use tower_http::catch_panic::CatchPanicLayer;
 
     use super::*;
+
+    #[test]
+    fn the_log_has_no_ids_of_people() {
+        assert_eq!(without_person("/v1/users/{user}", "/v1/users/ada"), "/v1/users/{user}");
+        assert_eq!(without_person("/v1/alerts/{name}", "/v1/alerts/a"), "/v1/alerts/a");
+    }
 
     async fn broken() -> &'static str {
         panic!("on purpose")

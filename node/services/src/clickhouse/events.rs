@@ -259,15 +259,21 @@ impl Sender {
         Ok(())
     }
 
-    /// Pins what a shard has to send. `None` if it does not answer.
+    /// Pins what a shard has to send. `None` if it does not answer, or cannot tell yet which events
+    /// are kept.
     async fn pin(&mut self, shard: ShardId) -> Result<Option<Pinned>, Failure> {
         let cursor = self.cursors.entry(shard).or_default();
         let Checkpoint { gap, next, files_below } = cursor.checkpoint().clone();
+        let own = self.export.router.agreed().state().own_retention();
         let pin = move |state: &ShardState| {
-            (state.applied_index(), state.raw_since(next), state.raw_since(gap.start).left)
+            // A shard learns of exceptions a moment later, and until then takes all for kept.
+            let is_unsure = own.others.raw == 0 && state.keeping_raw(&own).is_some();
+            (!is_unsure).then(|| {
+                (state.applied_index(), state.raw_since(next), state.raw_since(gap.start).left)
+            })
         };
-        let Some((applied_index, events, files)) = look(&self.export.router, shard, pin).await
-        else {
+        let pinned = look(&self.export.router, shard, pin).await.flatten();
+        let Some((applied_index, events, files)) = pinned else {
             return Ok(None);
         };
         if next > events.next || files_below > applied_index + 1 {

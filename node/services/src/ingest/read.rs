@@ -352,7 +352,7 @@ impl EventSink for Sink {
             event_id: self.context.ids.id(index),
             schema_version: self.context.schema_version.clone(),
             clock_ahead_ms: self.context.clock_ahead_ms,
-            visitor: self.context.visitor(),
+            visitor: self.context.visitor().filter(|_| !kept.is_empty()),
         });
         self.refusals.add(Refusal { index, rejection });
     }

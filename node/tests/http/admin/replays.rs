@@ -362,10 +362,14 @@ async fn no_metric_is_defined_for_a_panel_whose_events_have_their_own_retention(
     let query = json!({"metric": "signup", "group_by": ["plan"]});
     let growth =
         json!({"title": "Growth", "panels": [{"id": "a", "kind": "query", "query": query}]});
-    for (exception, defined) in [("signup", 0), ("other", 1)] {
+    for (setting, exception, defined) in [
+        ("retention.metrics", r#"{ signup = { day = "90d" } }"#, 0),
+        ("retention.metrics", r#"{ signup = { raw = "1d" } }"#, 0),
+        ("retention.tenants", r#"{ default = { raw = "1d" } }"#, 0),
+        ("retention.metrics", r#"{ other = { day = "90d", raw = "1d" } }"#, 1),
+    ] {
         let node = TestNode::start().await;
-        node.set(json!({"retention.metrics": format!("{{ {exception} = {{ day = \"90d\" }} }}")}))
-            .await;
+        node.set(json!({setting: exception})).await;
         send(&node, 0..100).await;
         assert!(node.put_json("/v1/dashboards/growth", &growth).await.is_ok());
         PanelMetrics::default().run_once(node.node().app()).await;

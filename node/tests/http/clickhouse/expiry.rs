@@ -151,6 +151,6 @@ async fn events_that_are_not_meant_to_be_kept_are_not_missed() {
         until_number(&server, SENT_BELOW, sent.unsigned_abs()).await;
     }
     assert_eq!(node.metric(EXPIRED).await, 0.0);
-    let names = "SELECT uniqExact(event) FROM analytics.tallymesh_events";
+    let names = "SELECT uniqExact(event) FROM analytics.events";
     until_number(&server, names, 1).await;
 }

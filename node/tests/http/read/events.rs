@@ -162,6 +162,12 @@ async fn beside_an_exception_a_retention_of_zero_stores_no_ids_and_lists_no_even
     let sent = [event("signup", "a-secret"), event("error", "a-bug"), event("signup", "no-secret")];
     assert!(node.post_ndjson(sent.map(|event| event.to_string()).join("\n")).await.is_ok());
     assert_eq!(count(&node, "metric=signup").await, 2);
+    in_time("shards that know the exception", async {
+        while !read(&node, "metric=signup").await.is_empty() {
+            pause().await;
+        }
+    })
+    .await;
     let kept = read(&node, "").await;
     assert_eq!(ids(&kept), ["a-bug"]);
     assert_eq!(kept[0]["properties"]["note"], "a-bug");

@@ -132,6 +132,14 @@ async fn a_letter_that_was_cut_says_so_and_is_not_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn letters_can_be_limited_to_the_reason() {
+    let node = TestNode::start_with(|c| c.dead_letters.event_bytes_max = ByteSize(0)).await;
+    assert_eq!(node.post_ndjson(r#"{"user_id":"ada"}"#).await.counts(), (422, 0, 0, 1));
+    let letter = letters(&node, "").await["data"][0].take();
+    assert_eq!((&letter["truncated"], &letter["raw"]), (&json!(true), &json!("")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_broken_store_never_costs_good_events() {
     let node = TestNode::start().await;
     node.node().app().dead_letters.close();

@@ -154,3 +154,15 @@ async fn what_breaks_a_schema_needs_another_first_number_and_older_senders_go_on
     assert!(answer(node.request(Method::DELETE, "/v1/schemas/purchase")).await.is_ok());
     assert_eq!(node.post_json("/v1/events", &named("2.0.0")).await.counts(), (200, 1, 0, 0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn findings_do_not_keep_a_text_that_a_pattern_refused() {
+    let node = TestNode::start().await;
+    let properties = json!({"email": {"type": "string", "pattern": "@example.org$"}});
+    let schema = json!({"event": "purchase", "mode": "warn", "properties": properties});
+    assert!(set(&node, &schema).await.is_ok());
+    let warned = buy(&node, "1", json!({"email": "ada@example.com"})).await;
+    assert!(warned.body["warnings"].to_string().contains("ada@"), "the sender may know");
+    let (_, found) = newest(&node).await;
+    assert_eq!(found["differences"][0]["detail"], "`email` does not match its pattern");
+}

@@ -59,10 +59,15 @@ impl Findings {
         found.differing += u64::from(!verdict.differences.is_empty());
         for Difference { field, code, detail } in &verdict.differences {
             let source = source.map(str::to_owned);
+            // Patterns are for ids and addresses, and findings outlast the events and their people.
+            let detail = match code {
+                DifferenceCode::Pattern => format!("`{field}` does not match its pattern"),
+                _ => detail.clone(),
+            };
             found.note(&Kind {
                 field: field.clone(),
                 code: *code,
-                detail: detail.clone(),
+                detail,
                 events: 1,
                 sources: vec![source],
             });
