@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use promql_parser::label::{MatchOp, Matcher};
-use tallymesh_protocol::definition::DefinitionSet;
+use tallymesh_protocol::definition::{DefinitionSet, FieldRef};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::{FILTER_VALUES_MAX, FILTERS_MAX, GROUP_BY_MAX};
 use tallymesh_protocol::query::GroupKey;
@@ -29,6 +29,8 @@ pub struct Fetch {
     pub metric: String,
     pub group_by: Vec<Dimension>,
     pub filters: Vec<Filter>,
+    /// A warning for each exclusion that has no effect, because the metric lacks its label.
+    pub warnings: Vec<String>,
     /// Which dimensions in `group_by` become labels.
     shown: Vec<bool>,
     /// Matchers on `group_by` that cannot be expressed as filters.
@@ -97,6 +99,7 @@ pub fn resolve(leaf: &Leaf, metric: &str, dimensions: &[Dimension]) -> Result<Re
         metric: metric.to_owned(),
         group_by: dimensions.iter().filter(|d| wanted(d)).cloned().collect(),
         filters: Vec::new(),
+        warnings: Vec::new(),
         shown: Vec::new(),
         conditions: Vec::new(),
         name: leaf.keeps_name.then(|| metric.to_owned()),
@@ -106,6 +109,14 @@ pub fn resolve(leaf: &Leaf, metric: &str, dimensions: &[Dimension]) -> Result<Re
         let Some(dimension) = dimensions.iter().find(|d| d.label == *label) else {
             // A missing label is equal to an empty one.
             if matcher.is_match("") {
+                // The events may well have such a field, and then the result includes them.
+                if matches!(matcher.op, MatchOp::NotEqual | MatchOp::NotRe(_)) {
+                    fetch.warnings.push(format!(
+                        "`{metric}` has no label `{label}`, so it excludes nothing in `{}`; {}",
+                        leaf.text,
+                        advice(label, dimensions)
+                    ));
+                }
                 continue;
             }
             return Ok(Resolved::Nothing(format!(
@@ -159,6 +170,15 @@ pub fn resolve(leaf: &Leaf, metric: &str, dimensions: &[Dimension]) -> Result<Re
         )));
     }
     Ok(Resolved::Fetch(fetch))
+}
+
+/// Says how to filter by a label that the metric does not have.
+fn advice(label: &str, dimensions: &[Dimension]) -> String {
+    let field = FieldRef::parse(label);
+    match dimensions.iter().find(|d| FieldRef::parse(&d.name) == field) {
+        Some(same) => format!("did you mean `{}`?", same.label),
+        None => format!("to filter by it, define a metric with the dimension `{label}`"),
+    }
 }
 
 fn is(dimension: &Dimension, label: &str) -> bool {

@@ -80,6 +80,22 @@ fn shards_are_asked_for_no_more_than_the_expression_looks_at() {
 }
 
 #[test]
+fn an_exclusion_by_a_missing_label_gets_a_warning() {
+    for (matcher, advice) in [
+        (r#"country!="US""#, "did you mean `country_code`?"),
+        (r#"device!~"tv|car""#, "did you mean `device_type`?"),
+        (r#"plan!="test""#, "define a metric with the dimension `plan`"),
+    ] {
+        let Fetch { warnings, filters, .. } = fetched(&format!("page_view{{{matcher}}}"));
+        assert!(warnings.len() == 1 && warnings[0].ends_with(advice), "{matcher}: {warnings:?}");
+        assert!(filters.is_empty(), "{matcher}");
+    }
+    for matcher in [r#"plan="""#, r#"plan=~".*""#, r#"country_code!="US""#] {
+        assert!(fetched(&format!("page_view{{{matcher}}}")).warnings.is_empty(), "{matcher}");
+    }
+}
+
+#[test]
 fn labels_are_names_that_prometheus_takes() {
     let definition = MetricDefinition {
         name: "m".to_owned(),

@@ -127,6 +127,8 @@ async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes)
         let windows = in_kept_windows(&leaf, windows, is_tiled, retention, now_ms, &mut notes);
         let with_silent = !leaf.is_presence;
         let mut data = fetch(run, leaf, windows, with_silent, now_ms, &mut notes).await?;
+        // Not in `fetch`, which also serves lookups: these apply one selector to many metrics.
+        notes.warnings.extend(data.iter().flat_map(|data| &data.fetch.warnings).cloned());
         if is_range_query && let Some(data) = &mut data {
             let kept_from_ms = days_from(retention_of(run, [&data.leaf]), now_ms);
             data.forget_before(kept_from_ms);

@@ -98,6 +98,18 @@ async fn formulas_and_promql_are_judged_as_well() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rule_whose_exclusion_has_no_effect_gets_a_warning_and_is_judged() {
+    let node = node().await;
+    send(&node, "refund", 0..30, 10).await;
+    let rule = json!({"query": {"promql": r#"sum(increase(refund{country!="DE"}[5m])) > 20"#}});
+    let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1h"})).await.body;
+    for answer in [tried, save(&node, "abroad", rule).await] {
+        assert!(answer["warnings"].to_string().contains("did you mean `country_code`"), "{answer}");
+    }
+    until(&node, "abroad", "firing").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_judged_yet_says_until_when_and_is_not_well() {
     let node = node().await;
     send(&node, "page_view", 0..180, 5).await;

@@ -143,6 +143,25 @@ fn counted<'a>(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_exclusion_that_has_no_effect_gets_a_warning() {
+    let world = World::start().await;
+    let all = world.one("sum(purchase)").await;
+    for (expression, advice) in [
+        (r#"sum(purchase{country!="US"})"#, "did you mean `country_code`?"),
+        (r#"sum(purchase{plan!~"test.*"})"#, "define a metric"),
+    ] {
+        let got = world.query(expression).await;
+        assert!(got.body["warnings"].to_string().contains(advice), "{got:?}");
+        assert_eq!(world.one(expression).await, all, "as in Prometheus");
+    }
+    let plain = world.query(r#"sum(purchase{plan="",size=~".*",country_code!="US"})"#).await;
+    assert!(plain.is_ok() && plain.body["warnings"].is_null(), "{plain:?}");
+    // A lookup covers metrics with different labels.
+    let found = world.ask("series", &[("match[]", r#"{__name__=~".+",page_name!="/0"}"#)]).await;
+    assert!(found.is_ok() && found.body["warnings"].is_null(), "{found:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn prometheus_numbers_are_a_plain_count() {
     let world = World::start().await;
     let views = |minutes| world.within(0, minutes).filter(|e| e.event == "page_view");
