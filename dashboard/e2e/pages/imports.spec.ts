@@ -14,6 +14,8 @@ test("taking back an import names the metrics that keep its events", async ({ pa
     await page.getByRole("button", { name: "Take back" }).click();
     const trial = page.getByRole("region", { name: "What would go" });
     await expect(trial).toContainText("may still be counted in by_mail");
+    // This event was not shown, so it stays.
+    await expect(await request.post(`${node.url}/v1/events`, sent)).toBeOK();
     await trial.getByRole("button", { name: "Take them back" }).click();
     await expect(page.getByRole("list", { name: "Taken back" })).toContainText(
       "1 event, gone; may still be counted in by_mail",

@@ -47,6 +47,8 @@ export function Imports() {
         ["deletions", "imports"].map((key) => client.invalidateQueries({ queryKey: [key] })),
       );
     },
+    // The preview may be outdated, so another attempt begins with a new trial.
+    onError: () => setAsked(null),
   });
   const error = begin.error ?? trial.error ?? list.error ?? gone.error;
   const isBusy = trial.isPending || begin.isPending;
@@ -55,6 +57,8 @@ export function Imports() {
     setAsked(label);
     trial.mutate({ label, isTrial: true });
   };
+  const takeBackShown = (label: string) =>
+    begin.mutate({ label, isTrial: false, preview: trial.data?.preview });
   return (
     <Panel
       title="Imports"
@@ -92,7 +96,7 @@ export function Imports() {
               type="button"
               className={button}
               disabled={isBusy}
-              onClick={() => begin.mutate({ label: asked, isTrial: false })}
+              onClick={() => takeBackShown(asked)}
             >
               Take them back
             </button>

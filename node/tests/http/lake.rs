@@ -300,6 +300,8 @@ async fn long_texts_and_event_ids_are_filtered_alike_in_memory_and_in_files() {
             ("!event_id:c3", 49),
             ("event_id:concert1", 25),
             ("event_id:none", 0),
+            ("event_id:", 0),
+            ("!event_id:", 50),
             ("properties.event_id:c3", 0),
         ] {
             let listed = node.get(&format!("/v1/events?{CRASHES}&filter={filter}")).await.body;

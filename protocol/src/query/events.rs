@@ -27,6 +27,7 @@ use crate::hash::ShardId;
 use crate::limits::IDENTITY_BYTES_MAX;
 use crate::time::rfc3339;
 use crate::weight::{Weight, events_of};
+pub(crate) use matcher::passes_whole;
 pub use matcher::{Deciding, EventMatcher, TextsRead};
 
 /// Number of events per page if the query has no `limit`. The next constant is the maximum.

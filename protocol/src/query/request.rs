@@ -12,7 +12,9 @@ mod text;
 
 use std::fmt;
 
-pub use metric_query::{Fill, MetricQuery, Order, Partial, ResponseFormat, parse_filters};
+pub use metric_query::{
+    Fill, MetricQuery, Order, Partial, ResponseFormat, check_single_filters, parse_filters,
+};
 pub use moment::{Period, TimeRange, Zone, moment};
 pub use params::{PARAMETERS, QueryParams};
 pub(crate) use split::split_list;

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use hashbrown::HashMap;
 use tallymesh_journeys::RUN_KINDS_MAX;
 use tallymesh_protocol::key::encode_dimension;
+use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
 use tallymesh_protocol::query::journeys::KindSaid;
 
 /// Maximum total size of the texts of all kinds in one table, in bytes.
@@ -42,7 +43,7 @@ impl Kinds {
         self.key.clear();
         self.key.push(u8::from(is_cut));
         encode_dimension(&mut self.key, Some(name));
-        (0..texts).for_each(|at| encode_dimension(&mut self.key, text(at).as_deref()));
+        (0..texts).for_each(|at| encode_text(&mut self.key, text(at).as_deref()));
         if let Some(number) = self.numbers.get(&self.key) {
             return Some(*number);
         }
@@ -58,5 +59,18 @@ impl Kinds {
         });
         self.numbers.insert(self.key.clone(), number);
         Some(number)
+    }
+}
+
+/// Like [`encode_dimension`], whose 16 bits cannot hold the length of every property.
+fn encode_text(key: &mut Vec<u8>, text: Option<&str>) {
+    match text {
+        Some(long) if long.len() > DIMENSION_BYTES_MAX => {
+            // No dimension has this length.
+            key.extend_from_slice(&u16::MAX.to_le_bytes());
+            key.extend_from_slice(&long.len().to_le_bytes());
+            key.extend_from_slice(long.as_bytes());
+        }
+        short => encode_dimension(key, short),
     }
 }

@@ -473,9 +473,8 @@ impl<'q> Said<'q> {
         let event = &raw.event;
         // Called for its side effect: it parses the properties that the next lines use.
         self.matcher.matches(event);
-        let Some(kind) =
-            kinds.number(&event.name, self.fields, raw.is_cut, &|at| self.matcher.text(at, event))
-        else {
+        let text = |at| self.matcher.whole_text(at, event);
+        let Some(kind) = kinds.number(&event.name, self.fields, raw.is_cut, &text) else {
             return false;
         };
         let time_ms = event.timestamp_ms.unwrap_or(raw.received_ms);

@@ -31,6 +31,7 @@ use self::steps::{GroupStep, held_back_by, next_step, successors, with_store_acc
 use super::plan::{NodeAvailability, Reason};
 use crate::bootstrap::{Membership, NodeDescriptor};
 use crate::meta::group::{META, MetaGroup};
+use crate::meta::metrics::configured::first_settings;
 use crate::meta::settings::Copies;
 use crate::meta::tenants::TenantRecord;
 use crate::meta::{MetaCommand, MetaState, Placement};
@@ -456,7 +457,7 @@ async fn bootstrap(cluster: &Cluster, meta: &MetaGroup) {
         shards: cluster.local().count(),
         replication,
         asked_copies,
-        settings: cluster.inner.settings.clone(),
+        settings: first_settings(&cluster.inner.settings),
         intake: cluster.inner.intake.clone(),
         tenants: BTreeMap::from([(
             Tenant::default(),

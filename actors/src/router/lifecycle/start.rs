@@ -13,7 +13,7 @@ use tallymesh_cluster::bootstrap::NodeDescriptor;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
 use tallymesh_cluster::meta::group::machine::MetaMachine;
 use tallymesh_cluster::meta::group::{MetaGroup, MetaStorage};
-use tallymesh_cluster::meta::metrics::configured::with_configured;
+use tallymesh_cluster::meta::metrics::configured::{acceptable, first_settings, with_configured};
 use tallymesh_cluster::meta::settings::Copies;
 use tallymesh_cluster::meta::tenants::TenantRecord;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
@@ -185,7 +185,7 @@ async fn open_cluster_of_one(
         shards: options.shards,
         replication: 1,
         asked_copies: Copies::Auto,
-        settings: options.settings.clone(),
+        settings: first_settings(&options.settings),
         intake: options.intake.clone(),
         tenants: BTreeMap::from([(Tenant::default(), TenantRecord::new(&mut random))]),
         members: vec![me.clone()],
@@ -307,6 +307,7 @@ async fn apply_agreed(
     let (mine, state) = (&options.settings, meta.state());
     let unknown = || invalid("the cluster has no settings yet".to_owned());
     let theirs = state.settings.as_ref().ok_or_else(unknown)?;
+    let configured = acceptable(&theirs.definitions, &mine.definitions);
     let has_counted = || {
         shards.len() < usize::from(options.shards)
             || shards.iter().any(|shard| shard.state.read().state.counters().events > 0)
@@ -317,16 +318,14 @@ async fn apply_agreed(
             "metadata group stopped: the node uses the settings that it has, and they cannot be \
              changed"
         );
-    } else if mine.definitions != theirs.definitions
+    } else if configured != theirs.definitions
         && theirs.definitions_version <= mine.definitions_version
         && !has_counted()
     {
-        meta.decide(MetaCommand::ReplaceDefinitions { definitions: mine.definitions.clone() })
+        meta.decide(MetaCommand::ReplaceDefinitions { definitions: configured })
             .await
             .map_err(invalid)?;
-    } else if let Some(definitions) =
-        with_configured(&state, &theirs.definitions, &mine.definitions)
-    {
+    } else if let Some(definitions) = with_configured(&state, &theirs.definitions, &configured) {
         let define = MetaCommand::Define { from_version: theirs.definitions_version, definitions };
         let audited = with_audit_entry(&state, define, &Author::default(), options.clock.wall_ms());
         meta.decide(audited.map_err(invalid)?).await.map_err(invalid)?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tallymesh_cluster::messages::Ask;
+use tallymesh_cluster::meta::metrics::configured::check_new_filters;
 use tallymesh_cluster::meta::metrics::dimension_history::IncompatibleDefinition;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -38,8 +39,8 @@ impl ShardRouter {
     /// definition can be changed freely until it has counted something.
     ///
     /// # Errors
-    /// 422 with the data that could no longer be queried and what to do about it; 503 if a shard
-    /// cannot tell.
+    /// 422 with the data that could no longer be queried and what to do about it, or as
+    /// [`check_new_filters`]; 503 if a shard cannot tell.
     pub async fn can_define(
         &self,
         tenant: &Tenant,
@@ -47,6 +48,9 @@ impl ShardRouter {
     ) -> Result<(), Problem> {
         let refuse = |why: String| Err(Problem::new(ErrorCode::BadParameter, why));
         let present = self.definitions_of(tenant);
+        for new in definitions {
+            check_new_filters(present.get(&new.name).map(|known| &known.definition), new)?;
+        }
         let new: Vec<&str> = definitions
             .iter()
             .map(|d| d.name.as_str())

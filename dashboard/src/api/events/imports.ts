@@ -22,6 +22,7 @@ const deletionSchema = z.object({
   began: z.string(),
   failure: z.string().nullable(),
   waits: z.string().nullish(),
+  preview: z.unknown().optional(),
 });
 export type Deletion = z.infer<typeof deletionSchema>;
 const deletionsSchema = z.object({ data: z.array(deletionSchema) });
@@ -40,10 +41,13 @@ export type Import = Awaited<ReturnType<typeof imports>>[number];
 export const deletions = (signal?: AbortSignal) =>
   request("/v1/events/deletions", deletionsSchema, signal ? { signal } : {});
 
-/** Removes the events with a label. With `isTrial`, only reports what would be removed. */
-export const takeBack = ({ label, isTrial }: { label: string; isTrial: boolean }) =>
+/**
+ * Removes the events with a label. With `isTrial`, only reports what would be removed. With the
+ * `preview` of such a trial, events that have arrived since then stay.
+ */
+export const takeBack = (asked: { label: string; isTrial: boolean; preview?: unknown }) =>
   request("/v1/events/delete", deletionSchema, {
     method: "POST",
     headers: { "content-type": "application/json" },
-    body: JSON.stringify({ import: label, dry_run: isTrial }),
+    body: JSON.stringify({ import: asked.label, dry_run: asked.isTrial, preview: asked.preview }),
   });

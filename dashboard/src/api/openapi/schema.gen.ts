@@ -1255,6 +1255,7 @@ export interface paths {
          *     All metrics are recomputed without them, and the new values take effect together once they are
          *     ready. The events' ids are released so that corrected events can be sent. All raw events for the
          *     affected days must still be stored. Events that arrive during the deletion are kept.
+         *     To keep those that have arrived since a dry run as well, send its `preview`.
          */
         post: operations["delete_events"];
         delete?: never;
@@ -2195,6 +2196,7 @@ export interface paths {
          * @description Deletes a person's raw events and profile, so that they no longer appear in funnels, sessions,
          *     retention or paths. Existing counts are not affected. Resending the deleted events within
          *     `dedup.horizon` does not restore them. After that they are counted and stored, like new events.
+         *     Placeholders for a missing id, such as `null` or `undefined`, are refused.
          */
         delete: operations["forget_user"];
         options?: never;
@@ -3671,6 +3673,7 @@ export interface components {
             keeps: string | null;
             /** @description Name of the deletion in the audit log. */
             name: string;
+            preview: components["schemas"]["DeletionPreview"] | null;
             /**
              * Format: int64
              * @description Number of events that have been read.
@@ -3688,11 +3691,24 @@ export interface components {
             /** @description Why it is blocked: a file cannot be read, or a backup runs. Null if it is not blocked. */
             waits: string | null;
         };
+        /** @description What a dry run has counted. Send it back unchanged to delete no more than that. */
+        DeletionPreview: {
+            /**
+             * Format: date-time
+             * @description Events that arrived after this time stay. Null if a shard's clock is too far ahead to tell.
+             */
+            arrived_by: string | null;
+            /**
+             * Format: int64
+             * @description Number of events. The deletion is refused if more match, as when a clock is wrong.
+             */
+            events: number;
+        };
         /** @description Which events to delete. An event must match all of the given fields. */
         DeletionRequest: {
             /** @description Only count the events, without deleting them. */
             dry_run?: boolean;
-            /** @description The event name. */
+            /** @description The event name. The name of a metric that counts other events, or only some, is refused. */
             event?: string | null;
             /** @description Filters, in the same syntax as for `/v1/events`. */
             filter?: string[];
@@ -3700,6 +3716,7 @@ export interface components {
             from?: string | null;
             /** @description Label of an import, as in its `Import-Label` header. */
             import?: string | null;
+            preview?: components["schemas"]["DeletionPreview"] | null;
             /** @description End of the range, exclusive. By default, the range is open-ended. */
             to?: string | null;
         };
@@ -5450,7 +5467,7 @@ export interface components {
              */
             order: "time" | "-time" | "value" | "-value";
             /**
-             * @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too.
+             * @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats.
              * @enum {string}
              */
             partial?: "fail" | "allow";
@@ -6475,8 +6492,9 @@ export interface components {
         /** @description An SQL statement with its parameters. */
         SqlBody: {
             /**
-             * @description Maximum number of rows. If there are more, `is_truncated` is set in the response. If
-             *     omitted, a CSV or Arrow request fails rather than returning a truncated table.
+             * @description Maximum number of rows. If there are more, `is_truncated` is set in the response. A CSV or
+             *     Arrow table is truncated only at this number: if a limit of the node would cut it shorter,
+             *     the request fails.
              */
             max_rows?: number;
             /**
@@ -18229,7 +18247,7 @@ export interface operations {
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description Time range that ends now, such as `24h`, or a calendar period, such as `today`. Use either `range` or `from`. */
                 range?: string;
@@ -19547,7 +19565,7 @@ export interface operations {
                 group_by?: string[];
                 /** @description `ordered`: the steps must occur in the given order. `strict`: in the given order, with no other events in between. `any`: in any order, so the second step is whichever occurred second. */
                 order?: "ordered" | "strict" | "any";
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
@@ -19761,7 +19779,7 @@ export interface operations {
                 limit?: number;
                 /** @description `ordered`: the steps must occur in the given order. `strict`: in the given order, with no other events in between. `any`: in any order, so the second step is whichever occurred second. */
                 order?: "ordered" | "strict" | "any";
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
@@ -21637,7 +21655,7 @@ export interface operations {
                 cache?: "off" | "on";
                 /** @description Start of the time range: RFC 3339, epoch milliseconds or seconds, or a date in the time zone `tz`. */
                 from?: string;
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
@@ -22481,7 +22499,7 @@ export interface operations {
                 from?: string;
                 /** @description Maximum time between two consecutive events in the same session or path. */
                 gap?: string;
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
@@ -23614,7 +23632,7 @@ export interface operations {
                 name?: string;
                 /** @description Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the first aggregate. Ties are sorted by time, then by group. */
                 order?: "time" | "-time" | "value" | "-value";
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
@@ -24045,7 +24063,7 @@ export interface operations {
                 name?: string;
                 /** @description Sort order of the rows. A `-` prefix sorts in descending order. `value` refers to the first aggregate. Ties are sorted by time, then by group. */
                 order?: "time" | "-time" | "value" | "-value";
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description A time range that ends now and includes the current minute, given as a whole number of `s`, `m`, `h`, `d` or `w`. Alternatively, a calendar period in the time zone `tz`: `today`, `yesterday`, `this_week`, `last_month`, `this_quarter`, `last_year`, or `last_7_full_days`, which excludes the current day. Use either `range` or `from`. */
                 range?: string;
@@ -24742,7 +24760,7 @@ export interface operations {
                 from?: string;
                 /** @description `on`: people who returned in that period. `from`: people who returned in that period or later. */
                 mode?: "on" | "from";
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description Length of the periods. */
                 period?: "day" | "week" | "month";
@@ -25517,7 +25535,7 @@ export interface operations {
                 gap?: string;
                 /** @description Fields and properties to group by. Each person is in one group. */
                 group_by?: string[];
-                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too. */
+                /** @description What to do if a shard does not respond. `fail`: return an error. `allow`: return a partial result from the other shards, with `complete: false` in the receipt. Without this parameter, a missing shard is an error, but a metric query in JSON reports archived files as gaps (`receipt.archived`). `fail` makes those an error, too, as they are by default in the other formats. */
                 partial?: "fail" | "allow";
                 /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;

@@ -13,8 +13,9 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::visitor::IMPORT_LABEL;
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::log_format::FORMAT_TAKEN;
+use tallymesh_protocol::query::ad_hoc::events_behind;
 use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
-use tallymesh_protocol::query::request::{MetricQuery, QueryParams, parse_filters};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams, Zone, moment, parse_filters};
 use tallymesh_protocol::replay::DAYS_MAX;
 use tallymesh_protocol::time::{DAY_MS, Grain, rfc3339};
 use utoipa::ToSchema;
@@ -53,7 +54,7 @@ const EXPORTED: &str = " Their events in ClickHouse are deleted separately, howe
 struct DeletionRequest {
     /// Label of an import, as in its `Import-Label` header.
     import: Option<String>,
-    /// The event name.
+    /// The event name. The name of a metric that counts other events, or only some, is refused.
     event: Option<String>,
     /// Start of the range, in event time. Required unless `import` is set.
     from: Option<String>,
@@ -65,6 +66,20 @@ struct DeletionRequest {
     /// Only count the events, without deleting them.
     #[serde(default)]
     dry_run: bool,
+    /// The `preview` from a dry run of this request. With it, only the events that the dry run has
+    /// counted are deleted.
+    preview: Option<DeletionPreview>,
+}
+
+/// What a dry run has counted. Send it back unchanged to delete no more than that.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct DeletionPreview {
+    /// Events that arrived after this time stay. Null if a shard's clock is too far ahead to tell.
+    #[schema(required, format = DateTime)]
+    arrived_by: Option<String>,
+    /// Number of events. The deletion is refused if more match, as when a clock is wrong.
+    events: u64,
 }
 
 /// Number of deleted events for one day and event name.
@@ -111,6 +126,9 @@ struct Deletion {
     /// Why it is blocked: a file cannot be read, or a backup runs. Null if it is not blocked.
     #[schema(required)]
     waits: Option<String>,
+    /// What to send with the deletion that confirms a dry run. Null unless this is a dry run.
+    #[schema(required)]
+    preview: Option<DeletionPreview>,
 }
 
 /// A file that is permanently lost.
@@ -160,6 +178,14 @@ fn by_day(all: &ByDay) -> Vec<DeletedOfDay> {
     all.iter().map(of).collect()
 }
 
+impl DeletionRequest {
+    /// The fields that hold a single text, with their names.
+    fn texts(&self) -> [(&'static str, Option<&str>); 4] {
+        [("import", &self.import), ("event", &self.event), ("from", &self.from), ("to", &self.to)]
+            .map(|(name, text)| (name, text.as_deref()))
+    }
+}
+
 impl Deletion {
     fn of(order: &Order, app: &App) -> Option<Self> {
         let shards = app.router.shards();
@@ -195,6 +221,7 @@ impl Deletion {
             ended: order.ended_ms.map(rfc3339),
             failure: order.failure.clone(),
             waits: order.wait_message().or_else(|| hold::waits(&app.router, order)),
+            preview: None,
         })
     }
 }
@@ -218,11 +245,12 @@ fn which(
     if asked.import.is_none() && asked.event.is_none() && asked.filter.is_empty() {
         return Err(bad("event", "say which events: an `event`, an `import` or a `filter`"));
     }
-    if let Some(field) = [("import", &asked.import), ("event", &asked.event)]
-        .into_iter()
-        .find(|(_, text)| text.as_deref() == Some(""))
-    {
-        return Err(bad(field.0, "it is empty"));
+    // Queries take an empty time for a missing one, but here it is likely an unset shell variable.
+    if let Some((field, _)) = asked.texts().into_iter().find(|(_, text)| *text == Some("")) {
+        return Err(bad(field, format!("`{field}` is empty")));
+    }
+    if let Some(name) = &asked.event {
+        check_event(app, caller, name)?;
     }
     let mut filters = parse_filters(&asked.filter)?;
     let is_of_profile = |name: &str| matches!(FieldRef::parse(name), FieldRef::Profile(_));
@@ -277,6 +305,24 @@ fn which(
     Ok((which, name))
 }
 
+/// Refuses a name under which `/v1/events` lists other events than those of that name.
+fn check_event(app: &App, caller: &Caller, name: &str) -> Result<(), Problem> {
+    let (Some(names), own) = events_behind(name, &app.router.definitions_of(&caller.tenant)) else {
+        return Ok(());
+    };
+    if own.is_empty() && names.iter().eq([name]) {
+        return Ok(());
+    }
+    let of_names = Filter::any_of("event", names.into_iter().map(Some));
+    let counted = Vec::from_iter([of_names].iter().chain(&own).map(Filter::to_string)).join(",");
+    let named = Filter::any_of("event", [Some(name.to_owned())]);
+    let detail = format!(
+        "`{name}` is a defined metric: instead of `event`, give the filter `{counted}` to delete \
+         the events that it counts, or `{named}` to delete all events of that name"
+    );
+    Err(bad("event", detail))
+}
+
 /// Names a deletion. The values of `filters` may be the very data that has to go, and the audit log
 /// cannot be edited. So a number stands for them, which keeps different requests apart.
 fn name_of(
@@ -285,14 +331,8 @@ fn name_of(
     asked: &DeletionRequest,
     filters: &[Filter],
 ) -> Result<String, Problem> {
-    let said = [
-        ("import", &asked.import),
-        ("event", &asked.event),
-        ("from", &asked.from),
-        ("to", &asked.to),
-    ];
     let said =
-        said.into_iter().filter_map(|(name, text)| Some(format!("{name} {}", text.as_deref()?)));
+        asked.texts().into_iter().filter_map(|(name, text)| Some(format!("{name} {}", text?)));
     let words: Vec<String> = std::iter::once("events taken back:".to_owned())
         .chain(said)
         .chain(filters.iter().map(|filter| format!("by {}", filter.dimension)))
@@ -343,6 +383,7 @@ fn told(app: &App, order: &Order) -> Result<Deletion, Problem> {
 /// All metrics are recomputed without them, and the new values take effect together once they are
 /// ready. The events' ids are released so that corrected events can be sent. All raw events for the
 /// affected days must still be stored. Events that arrive during the deletion are kept.
+/// To keep those that have arrived since a dry run as well, send its `preview`.
 #[utoipa::path(
     post,
     path = "/v1/events/delete",
@@ -363,6 +404,8 @@ async fn delete(
         app.router.prepare_change().await?;
     }
     let (which, name) = which(&app, &caller, &asked)?;
+    let arrived_by = asked.preview.as_ref().and_then(|shown| shown.arrived_by.as_deref());
+    let shown_ms = arrived_by.map(|text| moment("preview", text, &Zone::utc())).transpose()?;
     if !app.router.agreed().settings().keeps_raw() {
         return Err(bad(
             "event",
@@ -375,13 +418,26 @@ async fn delete(
         running(&app, &caller, &name, |back| back.which == which).filter(|_| !asked.dry_run)
     {
         let order = order::find(app.router.agreed().state(), &caller.tenant, &name);
-        if let Some(back) = order.and_then(|order| order.back) {
+        if let Some(back) = order.and_then(|order| order.back)
+            && (shown_ms.is_none() || shown_ms > back.arrived_by_ms)
+        {
             check_repeat(&app.router, &back).await?;
         }
         return Ok(Json(same));
     }
     let Plan { by_day: all, back, days, names, to_read } =
-        plan(&app.router, &caller.tenant, which, asked.dry_run).await?;
+        plan(&app.router, &caller.tenant, which, asked.dry_run, shown_ms).await?;
+    if let Some(shown) = asked.preview.as_ref().filter(|shown| back.events > shown.events) {
+        let detail = format!(
+            "{} events match now, but the dry run has shown {}, so nothing was deleted: try again",
+            back.events, shown.events
+        );
+        return Err(bad("preview", detail).into());
+    }
+    let preview = asked.dry_run.then(|| DeletionPreview {
+        arrived_by: back.arrived_by_ms.map(rfc3339),
+        events: back.events,
+    });
     let (agreed, number) = (app.router.agreed(), app.ids.next() as u64);
     let mut order = Order::deleting(agreed.state(), number, name, back, app.now_ms());
     (order.definition.event, order.days, order.events) = (names, days, to_read);
@@ -393,7 +449,7 @@ async fn delete(
     }
     let said = told(&app, &order)?;
     let state = if asked.dry_run { DeletionState::Planned } else { said.state };
-    Ok(Json(Deletion { state, days: by_day(&all), ..said }))
+    Ok(Json(Deletion { state, days: by_day(&all), preview, ..said }))
 }
 
 /// List deletions

@@ -1,8 +1,6 @@
 //! `/v1/keys`: creates, lists, rotates and revokes API keys. The key itself is only shown once,
 //! when it is created. `/v1/whoami` tells callers what they may do.
 
-use std::slice::from_ref;
-
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -15,7 +13,7 @@ use tallymesh_cluster::meta::keys::text::{KeyDigest, NewKey};
 use tallymesh_protocol::access::{Narrowing, Scope, Scopes};
 use tallymesh_protocol::dashboard::DASHBOARDS;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
-use tallymesh_protocol::query::request::parse_filters;
+use tallymesh_protocol::query::request::check_single_filters;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
@@ -291,16 +289,7 @@ fn check(scopes: Scopes, narrowing: &Narrowing) -> Result<(), Problem> {
         return Err(bad("scopes", "a key needs at least one of ingest, query, sql, admin"));
     }
     narrowing.check()?;
-    // As one filter, `!plan:free,source:web` excludes only a plan of that name, and so shows all.
-    let are_several =
-        |text: &&String| parse_filters(from_ref(*text)).is_ok_and(|all| all.len() > 1);
-    if let Some(text) = narrowing.filter.iter().find(are_several) {
-        let detail = format!(
-            "`{text}` looks like several filters: give each by itself, or write `\\,` for a comma \
-             in a value"
-        );
-        return Err(bad("filter", detail));
-    }
+    check_single_filters(&narrowing.filter)?;
     let is_plain = Narrowing { rate: None, ..narrowing.clone() } == Narrowing::default();
     if scopes.has(Scope::Admin) && !is_plain {
         return Err(bad(

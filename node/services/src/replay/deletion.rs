@@ -33,6 +33,9 @@ use super::order::EventDeletion;
 const COUNT_TIME_MAX: Duration = Duration::from_secs(60);
 /// How far the clock of a shard may be ahead of this node's without being wrong.
 const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(2);
+/// How long a dry run waits for the events that have their time of arrival but are not stored yet.
+/// The deletion would find them, and be refused for taking more than the dry run has shown.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Maximum size of the event names in an order, which is a document of the cluster's metadata.
 const NAMES_BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 4 * 3;
 /// Size of the JSON around each name in an order.
@@ -74,12 +77,16 @@ fn slices(times: Range<i64>) -> Vec<Slice> {
 async fn count_arrived(
     router: &ShardRouter,
     which: &ShardEventsQuery,
+    is_dry_run: bool,
 ) -> Result<(ByDay, Option<i64>), Problem> {
     let mut all = ByShard::new();
     for pause in [Duration::ZERO, CLOCK_AHEAD_MAX] {
         all = count(router, which, None).await?;
         tokio::time::sleep(pause).await;
         let by_ms = Some(router.clock().wall_ms());
+        if is_dry_run {
+            tokio::time::sleep(SETTLE_TIME).await;
+        }
         let arrived = count(router, which, by_ms).await?;
         if !has_more(&all, &arrived) {
             return Ok((by_day(arrived), by_ms));
@@ -126,7 +133,12 @@ async fn check_exclusions(router: &ShardRouter, which: &ShardEventsQuery) -> Res
 /// that name, which thousands of events may share, such as the tickets for a concert.
 async fn check_ids(router: &ShardRouter, which: &ShardEventsQuery) -> Result<(), Problem> {
     for filter in which.filters.iter().filter(|filter| filter.is_on_event_id() && !filter.negated) {
-        let property = Filter { dimension: "properties.event_id".to_owned(), ..filter.clone() };
+        let mut property = Filter { dimension: "properties.event_id".to_owned(), ..filter.clone() };
+        // Null matches no event that has the property.
+        property.values.retain(Option::is_some);
+        if property.values.is_empty() && property.like.is_none() {
+            continue;
+        }
         let mut by_property = which.clone();
         by_property.filters.push(property.clone());
         if !count(router, &by_property, None).await?.is_empty() {
@@ -287,23 +299,27 @@ fn bad(detail: String) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail)
 }
 
-/// Finds the events, and checks that every metric that counted them can be recomputed. A dry run
-/// saves the second count, which only a deletion that is carried out needs.
+/// Finds the events, and checks that every metric that counted them can be recomputed. These are
+/// the events that have arrived by now, or by `shown_ms` if an earlier dry run has set that time.
 ///
 /// # Errors
-/// There are no such events; a shard does not answer; or some raw events of an affected day are
-/// missing.
+/// There are no such events; a shard does not answer; some raw events of an affected day are
+/// missing; or `shown_ms` is in the future.
 pub async fn plan(
     router: &ShardRouter,
     tenant: &Tenant,
     which: ShardEventsQuery,
     is_dry_run: bool,
+    shown_ms: Option<i64>,
 ) -> Result<Plan, Problem> {
     check_age(router, &which).await?;
-    let (by_day, arrived_by_ms) = if is_dry_run {
-        (by_day(count(router, &which, None).await?), None)
-    } else {
-        count_arrived(router, &which).await?
+    let latest_ms = router.clock().wall_ms() + CLOCK_AHEAD_MAX.as_millis() as i64;
+    let (by_day, arrived_by_ms) = match shown_ms {
+        Some(by_ms) if by_ms > latest_ms => {
+            return Err(bad("the dry run is dated in the future: repeat it".to_owned()));
+        }
+        Some(_) => (by_day(count(router, &which, shown_ms).await?), shown_ms),
+        None => count_arrived(router, &which, is_dry_run).await?,
     };
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {

@@ -2,6 +2,7 @@
 //! with an unchanged configuration file.
 
 use serde_json::{Value, json};
+use tallymesh_cluster::meta::MetaCommand;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -326,4 +327,35 @@ async fn whoever_defines_a_name_otherwise_is_told_that_its_counts_stay() {
         assert!(told.contains("was removed") && told.contains("replay --metric m"), "{output:?}");
     }
     assert_eq!(count(&node, "m").await, 3, "as the warning says");
+}
+
+fn filtered(name: &str, filter: &str) -> Value {
+    json!({"name": name, "event": ["signup"], "filter": [filter]})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_filters_in_one_are_refused_unless_they_are_stored() {
+    const TWO: &str = "!plan:free,source:web";
+    let metric = |name: &str| serde_json::from_value(filtered(name, TWO)).expect("a metric");
+    let names = async |node: &TestNode| {
+        let all = node.get("/v1/definitions").await.body;
+        let all = all["definitions"].as_array().expect("a list");
+        Value::from_iter(all.iter().map(|one| one["name"].clone()))
+    };
+    let mut node = TestNode::start_with(|config| config.metrics = vec![metric("new")]).await;
+    assert_eq!(names(&node).await, json!([]));
+    let refused = node.post_json("/v1/definitions", &filtered("new", TWO)).await;
+    assert!(refused.body["detail"].to_string().contains("several filters"), "{refused:?}");
+
+    // An older version has stored this one.
+    let router = &node.node().app().router;
+    let from_version = router.definitions_of(&Default::default()).version();
+    let define = MetaCommand::Define { from_version, definitions: vec![metric("old")] };
+    router.decide(define).await.expect("is stored");
+    node.restart_with(|config| config.metrics.push(metric("old"))).await;
+    let escaped = node.post_json("/v1/definitions", &filtered("one", r"plan:a\,b:c")).await;
+    assert!(escaped.is_ok(), "{escaped:?}");
+    assert_eq!(names(&node).await, json!(["old", "one"]));
+    let changed = node.post_json("/v1/definitions", &filtered("one", TWO)).await;
+    assert_eq!(changed.status, 422, "{changed:?}");
 }

@@ -462,6 +462,69 @@ async fn deleting_an_event_by_its_id_spares_those_with_such_a_property() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_event_id_is_missing_only_without_an_id_and_such_a_property() {
+    let node = TestNode::start().await;
+    let events = json!([
+        {"event": "buy"},
+        {"event": "buy", "event_id": "a"},
+        {"event": "buy", "event_id": "b"},
+        {"event": "buy", "properties": {"event_id": "concert"}}
+    ]);
+    assert_eq!(send(&node, None, &events).await, 4);
+    for (filter, right) in [("event_id:", 1), ("!event_id:", 3), ("event_id:a|", 2)] {
+        let listed = node.get(&format!("/v1/events?metric=buy&filter={filter}")).await.body;
+        assert_eq!(listed["data"].as_array().map(Vec::len), Some(right), "{filter}: {listed}");
+        let counted = node.get(&format!("/v1/query?metric=buy&range=1h&filter={filter}")).await;
+        assert_eq!(counted.body["data"][0]["values"]["count"], right, "{filter}: {counted:?}");
+        let which = json!({"from": "2026-01-01", "filter": [filter], "dry_run": true});
+        let planned = node.post_json("/v1/events/delete", &which).await;
+        assert_eq!(planned.body["events"], right, "{filter}: {planned:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_time_or_filter_is_refused() {
+    let node = TestNode::start().await;
+    assert_eq!(send(&node, None, &json!([{"event": "a"}])).await, 1);
+    for (field, empty) in [("from", json!("")), ("to", json!("")), ("filter", json!([""]))] {
+        let mut which = json!({"event": "a", "from": "2026-01-01"});
+        which[field] = empty;
+        let refused = node.post_json("/v1/events/delete", &which).await;
+        assert_eq!((refused.status, &refused.body["field"]), (422, &json!(field)), "{refused:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_name_of_a_metric_is_not_taken_for_that_of_other_events() {
+    let node = TestNode::start().await;
+    for metric in [
+        json!({"name": "error", "event": ["error"], "filter": ["level:fatal"]}),
+        json!({"name": "buy", "event": ["buy", "renew"]}),
+        json!({"name": "view", "event": ["view"], "dimensions": ["level"]}),
+    ] {
+        assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
+    }
+    let events =
+        [("error", "fatal"), ("error", "mild"), ("buy", "a"), ("renew", "a"), ("view", "a")]
+            .map(|(name, level)| json!({"event": name, "level": level}));
+    assert_eq!(send(&node, None, &json!(events)).await, 5);
+    let plan = async |field: &str, value: Value| {
+        let which = json!({"from": "2026-01-01", "dry_run": true, field: value});
+        node.post_json("/v1/events/delete", &which).await.body
+    };
+    for (name, filter, events) in [
+        ("error", "event:error,level:fatal", 1),
+        ("error", "event:error", 2),
+        ("buy", "event:buy|renew", 2),
+    ] {
+        let refused = plan("event", json!(name)).await;
+        assert!(refused["detail"].to_string().contains(&format!("`{filter}`")), "{refused}");
+        assert_eq!(plan("filter", json!([filter])).await["events"], events, "{filter}");
+    }
+    assert_eq!(plan("event", json!("view")).await["events"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_placeholder_for_a_missing_id_is_not_forgotten_like_a_person() {
     let node = TestNode::start().await;
     let events = json!([{"event": "a", "user_id": "ada", "anonymous_id": "null"}]);

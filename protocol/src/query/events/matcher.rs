@@ -131,7 +131,11 @@ impl<'q> EventMatcher<'q> {
     /// Whether a filter needs properties, so that an event that was stored without them cannot be
     /// judged.
     pub fn filters_by_properties(&self) -> bool {
-        self.filters.iter().any(|(field, _)| matches!(field, Field::Property(_)))
+        self.filters.iter().any(|(field, filter)| match field {
+            Field::Known(_) => false,
+            Field::Property(_) => true,
+            Field::PropertyOrId(_) => filter.values.contains(&None),
+        })
     }
 
     /// Returns what the matcher looks at, or `None` if that includes something that few events
@@ -210,25 +214,31 @@ impl<'q> EventMatcher<'q> {
         }
         let passes = |(field, filter): &(Field, &Filter)| match field {
             Field::Known(FieldRef::Value) => filter.matches_number(event.value),
-            field => {
+            Field::PropertyOrId(_) => {
                 let text = self.text_of(field, event);
-                let also = match field {
-                    Field::PropertyOrId(_) => event.event_id.as_deref(),
-                    // A click on the group `__other__` has to find the events behind it.
-                    _ if filter.like.is_none() && text.as_deref().is_some_and(is_long) => {
-                        Some(OTHER)
-                    }
-                    _ => None,
-                };
-                let is_meant = |text| filter.matches(text) != filter.negated;
-                (is_meant(text.as_deref()) || (also.is_some() && is_meant(also))) != filter.negated
+                passes_either(filter, text.as_deref(), event.event_id.as_deref())
             }
+            field => passes_whole(filter, self.text_of(field, event).as_deref()),
         };
         if !self.filters.iter().all(passes) {
             return false;
         }
         self.search.as_mut().is_none_or(|search| search.is_in(event))
     }
+}
+
+/// Whether a text of any length passes a filter. One that is too long for a dimension also equals
+/// `__other__`, because a click on that group has to find the events behind it.
+pub(crate) fn passes_whole(filter: &Filter, text: Option<&str>) -> bool {
+    let is_other = filter.like.is_none() && text.is_some_and(is_long);
+    passes_either(filter, text, is_other.then_some(OTHER))
+}
+
+/// Whether a field passes a filter that may name it by its text, or by `also`. It is null
+/// only without both.
+fn passes_either(filter: &Filter, text: Option<&str>, also: Option<&str>) -> bool {
+    let is_meant = |text| filter.matches(text) != filter.negated;
+    (is_meant(text.or(also)) || (also.is_some() && is_meant(also))) != filter.negated
 }
 
 fn is_long(text: &str) -> bool {

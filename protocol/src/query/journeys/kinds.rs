@@ -10,10 +10,12 @@ use tallymesh_journeys::Meaning;
 use super::gather::{Others, ShardRowsQuery};
 use crate::cardinality::OTHER;
 use crate::definition::FieldRef;
+use crate::event::parse::bounded;
 use crate::filter::Filter;
 use crate::key::{DEFAULT_DIMENSIONS, KeyView};
 use crate::limits::{EVENTS_GROUPS_MAX, JOURNEY_GROUPS_BYTES_MAX};
 use crate::query::GroupKey;
+use crate::query::events::passes_whole;
 
 /// Maximum number of properties that can distinguish kinds. Queries that need more read events one
 /// by one.
@@ -24,7 +26,7 @@ const PROPERTIES_MAX: usize = 3;
 pub struct KindSaid {
     pub name: String,
     /// The [default dimensions](DEFAULT_DIMENSIONS), and then the properties that distinguish
-    /// kinds.
+    /// kinds. Properties are whole, however long, because filters may look at any part of them.
     pub texts: Vec<Option<String>>,
     /// Whether the properties were too long to be stored.
     pub is_cut: bool,
@@ -76,7 +78,7 @@ impl KindSaid {
     }
 
     fn passes(&self, filters: &[(Place, Filter)]) -> bool {
-        filters.iter().all(|(place, filter)| filter.matches(self.text(*place)))
+        filters.iter().all(|(place, filter)| passes_whole(filter, self.text(*place)))
     }
 }
 
@@ -148,7 +150,8 @@ impl ShardRowsQuery {
                 let texts = || groups_at.iter().map(|place| kind.text(*place));
                 let is_wanted = fits != 0 || self.others != Others::None;
                 let context = if is_wanted && texts().any(|text| text.is_some()) {
-                    numbers.of(&mut meant, texts().map(|text| text.map(str::to_owned)).collect())
+                    let owned = |text: &str| bounded(text.into()).into_owned();
+                    numbers.of(&mut meant, texts().map(|text| text.map(owned)).collect())
                 } else {
                     0
                 };

@@ -6,7 +6,9 @@ use crate::definition::{DefinitionSet, FieldRef, MetricDefinition};
 use crate::error::{ErrorCode, Problem, nearest};
 use crate::filter::Filter;
 use crate::query::ad_hoc::{AdHocQuery, events_behind};
-use crate::query::request::{DimensionFilter, DimensionRef, MetricQuery, MetricSelector};
+use crate::query::request::{
+    DimensionFilter, DimensionRef, MetricQuery, MetricSelector, check_single_filters,
+};
 
 /// Why a query is planned without raw events. Errors give this reason if it needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -340,7 +342,15 @@ fn with_dimensions(query: &MetricQuery, definitions: &DefinitionSet) -> MetricDe
             filter: Vec::new(),
             description: String::new(),
         },
-        |known| MetricDefinition { description: String::new(), ..known.definition.clone() },
+        |known| {
+            let mut copy = known.definition.clone();
+            copy.description.clear();
+            // An old definition may have commas that a new one has to escape.
+            if check_single_filters(&copy.filter).is_err() {
+                copy.filter = known.filters.iter().map(|(_, filter)| filter.to_string()).collect();
+            }
+            copy
+        },
     );
     if wanted.event.is_empty() {
         wanted.event.push(UNNAMED.to_owned());

@@ -5,6 +5,7 @@
 
 mod agg;
 
+use std::slice::from_ref;
 use std::sync::Arc;
 
 use super::formula::{Formula, Part};
@@ -462,6 +463,23 @@ pub fn parse_filters(texts: &[String]) -> Result<Vec<Filter>, Problem> {
         out.push(filter);
     }
     Ok(out)
+}
+
+/// Checks filters that are stored one by one, as in keys and metric definitions. As one filter,
+/// `!plan:free,source:web` excludes only a plan of that name, and so matches everything.
+///
+/// # Errors
+/// 422 for a text that a query would read as several filters.
+pub fn check_single_filters(texts: &[String]) -> Result<(), Problem> {
+    let are_several =
+        |text: &&String| parse_filters(from_ref(*text)).is_ok_and(|all| all.len() > 1);
+    texts.iter().find(are_several).map_or(Ok(()), |text| {
+        let detail = format!(
+            "`{text}` looks like several filters: give each by itself, or write `\\,` for a comma \
+             in a value"
+        );
+        Err(bad("filter", detail))
+    })
 }
 
 /// Checks that a query with `exact` only requests values that can be added up.

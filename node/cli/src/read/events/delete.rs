@@ -46,7 +46,7 @@ pub struct DeleteArgs {
     /// Events sent with `seed --import NAME` or the header `Import-Label`
     #[arg(long, value_name = "NAME")]
     import: Option<String>,
-    /// Events with this name
+    /// Events with this name (not those of a defined metric)
     #[arg(long, value_name = "NAME")]
     event: Option<String>,
     /// Start of the range, by event time
@@ -120,6 +120,7 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
             "dry_run": dry_run,
         })
     };
+    let mut confirmed = asked(false);
     if args.dry_run || !args.yes {
         let planned = post(&client, "/v1/events/delete", asked(true)).await?;
         if args.dry_run {
@@ -133,8 +134,13 @@ pub async fn run(args: DeleteArgs) -> Result<(), CliError> {
             .map(|label| format!(" from the import `{label}`"))
             .unwrap_or_default();
         confirm(&format!("{events}{of} will be deleted for good, and all metrics recomputed."))?;
+        // The preview spares what has arrived since the question. Older nodes have none, and would
+        // refuse the field.
+        if let Some(preview) = planned.get("preview") {
+            confirmed["preview"] = preview.clone();
+        }
     }
-    let begun = post(&client, "/v1/events/delete", asked(false)).await?;
+    let begun = post(&client, "/v1/events/delete", confirmed).await?;
     let days = begun["days"].clone();
     let mut done = follow(&client, begun).await?;
     // A user who was asked to confirm has just seen the list of days, so it is not repeated.

@@ -72,6 +72,39 @@ async fn events_that_arrive_after_the_request_stay() {
     assert_eq!(counted(&node, "buy").await[0], 0);
 }
 
+/// Makes a dry run that finds one event, and returns the request that confirms it.
+async fn confirmation(node: &TestNode) -> Value {
+    let mut which = json!({"import": "oops", "dry_run": true});
+    let planned = node.post_json("/v1/events/delete", &which).await.body;
+    assert_eq!(planned["events"], 1, "{planned}");
+    which["dry_run"] = json!(false);
+    if let Some(preview) = planned.get("preview") {
+        which["preview"] = preview.clone();
+    }
+    which
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_confirmed_deletion_takes_only_what_its_dry_run_has_shown() {
+    let clock = ForwardClock::new();
+    let node =
+        TestNode::start_on(Machine { clock: clock.clone(), ..Machine::this_one() }, |_| ()).await;
+    send(&node, Some("oops"), &event(&node, "buy", "wrong")).await;
+    let confirmed = confirmation(&node).await;
+    send(&node, Some("oops"), &event(&node, "buy", "right")).await;
+    assert_eq!(node.take_back("/v1/events/delete", confirmed).await["events"], 1);
+    assert_eq!(counted(&node, "buy").await, json!([1, true]));
+    let left = node.get("/v1/events?metric=buy&range=7d").await.body;
+    assert_eq!(left["data"][0]["user_id"], "right");
+
+    // With a clock that was set back, arrivals cannot be told apart, but their number can.
+    clock.jump(-HOUR_MS);
+    let confirmed = confirmation(&node).await;
+    send(&node, Some("oops"), &event(&node, "buy", "later")).await;
+    let refused = node.post_json("/v1/events/delete", &confirmed).await;
+    assert_eq!((refused.status, &refused.body["field"]), (422, &json!("preview")), "{refused:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn old_counts_do_not_make_up_for_events_that_a_removed_metric_missed() {
     for before in ["buy", "view"] {

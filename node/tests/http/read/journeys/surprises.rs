@@ -91,6 +91,37 @@ async fn a_filter_chooses_sessions_and_does_not_cut_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn filters_see_long_texts_whole_and_groups_do_not() {
+    let view = |user: &str, length: usize, end: &str| {
+        let url = format!("/?{}{end}", "x".repeat(length - 2 - end.len()));
+        ("view", 0, json!({"user_id": user, "properties": {"url": url}}))
+    };
+    let story = Story::of(&[
+        view("ada", 20, "utm_source"),
+        view("bob", 1_025, "utm_source"),
+        view("cy", 65_535, "utm_source"),
+        view("dee", 1_025, "plain"),
+        ("buy", 1, json!({"user_id": "bob"})),
+    ])
+    .await;
+    // The second filter makes the funnel read event by event.
+    for more in ["", "&filter=!value:1"] {
+        for (filter, expected) in [
+            ("url*=utm_source", [3, 1]),
+            ("!url*=utm_source", [1, 0]),
+            ("url*=other|plain", [1, 0]),
+            ("url:__other__", [3, 1]),
+            ("!url:__other__", [1, 0]),
+        ] {
+            let answer = story.ask(&format!("funnel?steps=view{{{filter}}},buy{more}")).await;
+            assert_eq!(people(&answer), expected, "{filter}{more}");
+        }
+        let grouped = story.ask(&format!("funnel?steps=view,buy&group_by=url{more}")).await;
+        assert_eq!(grouped["data"].as_array().map(Vec::len), Some(2), "{grouped}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn placeholders_for_missing_ids_do_not_make_one_person_of_strangers() {
     let story = Story::of(&[
         ("a", 0, json!({"user_id": "null", "anonymous_id": "first", "page": "/"})),

@@ -111,6 +111,18 @@ fn a_name_that_resembles_a_dimension_is_a_likely_typo() {
 }
 
 #[test]
+fn a_metric_made_from_an_old_one_escapes_its_commas() {
+    let filter = vec!["plan:a,b:c".to_owned()];
+    let old =
+        MetricDefinition { name: "old".to_owned(), filter, ..crate::definition::ready_made() };
+    let set = DefinitionSet::compile(1, vec![old]).expect("valid");
+    let pairs = [("metric", "old"), ("range", "1h"), ("group_by", "page")];
+    let query = MetricQuery::parse(&QueryParams::from_pairs(pairs).expect("names"));
+    let made = metric_for(&query.expect("a question"), &set).expect("a metric");
+    assert_eq!(made.filter, [r"plan:a\,b\:c"]);
+}
+
+#[test]
 fn an_ad_hoc_query_can_be_saved_as_a_metric() {
     let known =
         MetricDefinition { filter: vec!["plan:pro".to_owned()], ..crate::definition::ready_made() };
