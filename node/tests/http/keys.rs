@@ -356,10 +356,13 @@ async fn a_signed_token_shows_a_visitor_their_own_numbers_and_ends_with_its_key(
             .await;
     let now_s = SystemClock::new().wall_ms() / 1_000;
     let header = Header { kid: Some(id.clone()), ..Header::new(Algorithm::EdDSA) };
-    let claims = json!({"exp": now_s + 600, "filter": ["country_code:GB"]});
-    let token =
+    let [token, ambiguous] = ["country_code:GB", "!country_code:US,source:web"].map(|filter| {
+        let claims = json!({"exp": now_s + 600, "filter": [filter]});
         jsonwebtoken::encode(&header, &claims, &EncodingKey::from_ed_der(&pair.serialize_der()))
-            .expect("signed");
+            .expect("signed")
+    });
+    let got = with(&ambiguous, node.request(Method::GET, COUNT)).await;
+    assert_eq!(got.problem(), (401, "unauthorized"), "it would exclude nothing");
     let got = with(&token, node.request(Method::GET, COUNT)).await;
     assert_eq!(got.body["data"][0]["values"]["count"], 1, "{got:?}");
     assert_eq!(

@@ -42,7 +42,7 @@ use crate::request::{check_names, once, query_pairs};
 use crate::{App, AppState, HttpProblem};
 
 /// How long a new subscription waits for the check of its names.
-const TYPO_CHECK_TIME_MAX: Duration = Duration::from_secs(1);
+const TYPO_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -104,8 +104,9 @@ pub fn keep_live(app: AppState, mut context: Context) -> BoxFuture<'static, ()> 
 /// Subscribes `watcher` to the query in `text`, a query string.
 ///
 /// # Errors
-/// Like `GET /v1/query`, except for errors that only a shard can find; 422 for queries that cannot
-/// be watched, 429 if there are too many.
+/// Like `GET /v1/query`, except for errors that only a shard can find, of which misspelt dimensions
+/// are reported if they are found in time; 422 for queries that cannot be watched, 429 if there are
+/// too many.
 async fn watch(
     app: &App,
     caller: &Caller,

@@ -46,7 +46,7 @@ pub struct DeleteArgs {
     /// Events sent with `seed --import NAME` or the header `Import-Label`
     #[arg(long, value_name = "NAME")]
     import: Option<String>,
-    /// Events with this name (not those of a defined metric)
+    /// Events with this name; refused if a metric of that name counts other events, or only some
     #[arg(long, value_name = "NAME")]
     event: Option<String>,
     /// Start of the range, by event time

@@ -394,6 +394,10 @@ async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
         tables.record_outcome(name, now_ms, Duration::ZERO, Err(error));
         assert!(tables.known.lock()[name].next_ms >= now_ms + PUBLISH_EVERY_MS, "{is_late}");
     }
+    tables.ask(name, mounted.node.now_ms());
+    tables.record_outcome(name, now_ms, Duration::ZERO, Err("it fails".to_owned().into()));
+    let next_ms = tables.known.lock()[name].next_ms;
+    assert!(next_ms <= mounted.node.now_ms() + RETRY_MS, "a client waits");
 
     // Sweeps fail too, because of a file in the place of a table's folder.
     let tenant = storage::folder(mounted.node.dir.path()).join("default");

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use tallymesh_cluster::meta::keys::KeyRecord;
 use tallymesh_protocol::access::{Scope, Scopes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::query::request::check_single_filters;
 use tallymesh_protocol::time::DAY_MS;
 
 /// The only accepted audience.
@@ -104,6 +105,9 @@ pub fn record(key: &KeyRecord, token: &str, now_ms: i64) -> Result<KeyRecord, Pr
     if !metrics.is_empty() {
         narrowing.metrics = metrics;
     }
+    // Other filters with a comma show too little at worst, and may come from a customer's name.
+    let excluding = Vec::from_iter(filter.iter().filter(|text| text.starts_with('!')).cloned());
+    check_single_filters(&excluding).map_err(|problem| refused(problem.detail))?;
     narrowing.filter.extend(filter);
     narrowing.check().map_err(|problem| refused(problem.detail))?;
     let expires_ms = Some(key.expires_ms.map_or(expires_ms, |ends_ms| ends_ms.min(expires_ms)));

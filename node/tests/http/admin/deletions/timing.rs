@@ -78,9 +78,8 @@ async fn confirmation(node: &TestNode) -> Value {
     let planned = node.post_json("/v1/events/delete", &which).await.body;
     assert_eq!(planned["events"], 1, "{planned}");
     which["dry_run"] = json!(false);
-    if let Some(preview) = planned.get("preview") {
-        which["preview"] = preview.clone();
-    }
+    assert!(planned["preview"].is_object(), "{planned}");
+    which["preview"] = planned["preview"].clone();
     which
 }
 
