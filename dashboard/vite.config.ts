@@ -30,7 +30,7 @@ export default defineConfig({
     // Nothing inlined: the page is served under `script-src 'self'; img-src 'self'`.
     assetsInlineLimit: 0,
     modulePreload: { polyfill: false },
-    chunkSizeWarningLimit: 600,
+    chunkSizeWarningLimit: 650,
   },
   server: {
     fs: { allow: [".."] },

@@ -6,13 +6,14 @@ set -euo pipefail
 cd "$(dirname "$0")/../dashboard"
 export npm_config_update_notifier=false npm_config_fund=false npm_config_audit=false
 
-# Vite asks for Node 20.19 or later; Debian 12 has 18. npm has Node itself as a package.
-new_enough() { node -e 'const [a, b] = process.versions.node.split(".").map(Number); process.exit(a > 20 || (a === 20 && b >= 19) ? 0 : 1)' 2>/dev/null; }
+# Debian's Node is older than this one. npm has Node itself as a package.
+node_major=26
+new_enough() { node -e "process.exit(parseInt(process.versions.node) >= $node_major ? 0 : 1)" 2>/dev/null; }
 if ! new_enough; then
-  tools="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-node"
-  [ -x "$tools/node_modules/node/bin/node" ] || npm install --prefix "$tools" --no-save node@22 >/dev/null
+  tools="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-node-$node_major"
+  [ -x "$tools/node_modules/node/bin/node" ] || npm install --prefix "$tools" --no-save "node@$node_major" >/dev/null
   PATH="$tools/node_modules/node/bin:$PATH"
-  new_enough || { echo "the dashboard needs Node 20.19 or later" >&2; exit 1; }
+  new_enough || { echo "the dashboard needs Node $node_major or later" >&2; exit 1; }
 fi
 
 if [ ! -f node_modules/.package-lock.json ] || [ package-lock.json -nt node_modules/.installed ]; then
