@@ -78,7 +78,7 @@ moto="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-moto"
 if [ "${1:-}" = --s3 ] && [ ! -x "$moto/bin/moto_server" ]; then
   echo "getting an S3 server for tests"
   python3 -m venv "$moto"
-  "$moto/bin/pip" install --quiet 'moto[server]==5.2.5'
+  "$moto/bin/pip" install --quiet 'moto[server]==5.2.7'
 fi
 
 # Debian has no package of it.
@@ -96,13 +96,13 @@ kafka="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-kafka"
 if [ "${1:-}" = --kafka ] && [ ! -d "$kafka/node_modules/kafkajs" ]; then
   echo "getting producers for Kafka"
   python3 -m venv "$kafka"
-  "$kafka/bin/pip" install --quiet kafka-python==3.0.13 confluent-kafka==2.16.2 python-snappy==0.7.3 lz4==4.4.5 zstandard==0.25.0
+  "$kafka/bin/pip" install --quiet kafka-python==3.0.13 confluent-kafka==2.16.2 python-snappy==0.7.3 lz4==4.4.5 zstandard==0.26.0
   npm install --prefix "$kafka" --no-save --no-audit --no-fund --loglevel=error kafkajs@2.2.4
 fi
 
 duckdb="${XDG_CACHE_HOME:-$HOME/.cache}/tallymesh-duckdb"
 # `ready` names what was installed, so that an environment of an earlier list is brought up to date.
-readers=(duckdb==1.5.5 duckdb-extension-{avro,httpfs,iceberg}==1.5.5)
+readers=(duckdb==2.0.0 duckdb-extension-{avro,httpfs,iceberg}==2.0.0)
 readers+=(pyiceberg==0.12.0 pyarrow==27.0.0)
 if [ "${1:-}" = --duckdb ] && [ "$(cat "$duckdb/ready" 2>/dev/null)" != "${readers[*]}" ]; then
   echo "getting DuckDB and PyIceberg for tests"
