@@ -2,7 +2,7 @@
 # One binary with the dashboard inside, on an image without a shell: docker build -t tallymesh .
 # A node that others reach needs a key: docker run -p 127.0.0.1:7070:7070 -v tallymesh:/data -e TALLYMESH_AUTH__ADMIN_KEY=$(openssl rand -hex 32) tallymesh
 
-FROM node:22-bookworm-slim AS dashboard
+FROM node:26-bookworm-slim AS dashboard
 WORKDIR /src/dashboard
 COPY dashboard/package.json dashboard/package-lock.json ./
 RUN npm install --no-save --no-audit --no-fund --loglevel=error
@@ -10,7 +10,7 @@ COPY dashboard/ ./
 COPY sdk/ ../sdk/
 RUN ln -s ../dashboard/node_modules ../sdk/node_modules && npm run build
 
-FROM rust:1.95.0-slim-bookworm AS build
+FROM rust:1.100.1-slim-bookworm AS build
 # For librdkafka, which `tallymesh consume` reads with.
 RUN apt-get update -q && apt-get install -y -q --no-install-recommends build-essential pkg-config libssl-dev
 WORKDIR /src

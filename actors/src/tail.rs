@@ -98,7 +98,7 @@ impl TailHub {
         let max = shared.watchers_max;
         shared
             .watchers
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
             .ok()?;
         let mut channels = shared.channels.lock();
         let sender = channels

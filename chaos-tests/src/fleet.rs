@@ -56,7 +56,7 @@ const FINDINGS_MAX: usize = 50;
 /// because answers are incomplete beyond the default retention of seven.
 pub fn all_time() -> [(&'static str, &'static str); 2] {
     static FROM: LazyLock<String> = LazyLock::new(|| {
-        let year = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC).year();
+        let year = jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC).year();
         format!("{}-01-01T00:00:00Z", year - 5)
     });
     [("from", FROM.as_str()), ("to", "2100-01-01T00:00:00Z")]

@@ -1,6 +1,9 @@
 //! The process `tallymesh`: see `tallymesh --help`.
 
 use clap::Parser;
+use libmimalloc_sys::{
+    mi_option_allow_thp, mi_option_arena_purge_mult, mi_option_purge_delay, mi_option_set_default,
+};
 use mimalloc::MiMalloc;
 use tallymesh_storage::buffers::{Allocator, POOL};
 
@@ -18,18 +21,21 @@ const _: () = assert!(
 /// second, a sixth more memory stays resident while batches come and go; with no delay, the same
 /// pages are requested again and again, which costs 6% more CPU (ops/bench).
 const ALLOCATOR_PURGE_DELAY_MS: std::ffi::c_long = 20;
-/// The option `mi_option_purge_delay`, which the crate does not export. This number is valid for
-/// the mimalloc version asserted below.
-const ALLOCATOR_PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-const _: () = assert!(libmimalloc_sys::_mi_option_last == 47, "look the option up again");
 
 #[expect(
     unsafe_code,
     reason = "a foreign function; it is not thread safe, and there is one thread yet"
 )]
 fn set_up_allocator() {
-    unsafe {
-        libmimalloc_sys::mi_option_set_default(ALLOCATOR_PURGE_DELAY, ALLOCATOR_PURGE_DELAY_MS)
+    let options = [
+        (mi_option_purge_delay, ALLOCATOR_PURGE_DELAY_MS),
+        // Arenas would wait four times as long.
+        (mi_option_arena_purge_mult, 1),
+        // Only whole huge pages would be returned, although the node uses none.
+        (mi_option_allow_thp, 1),
+    ];
+    for (option, value) in options {
+        unsafe { mi_option_set_default(option, value) }
     }
 }
 

@@ -164,7 +164,7 @@ mod tests {
         for day in (-800_000..800_000).step_by(997) {
             let date = jiff::Timestamp::from_millisecond(day * DAY_MS + 5)
                 .expect("in range")
-                .to_zoned(jiff::tz::TimeZone::UTC);
+                .to_zoned_datetime(jiff::tz::TimeZone::UTC);
             assert_eq!(days(day), (i64::from(date.year()), date.month() as u8));
         }
     }

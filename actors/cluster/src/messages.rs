@@ -435,10 +435,8 @@ pub fn decode_query(bytes: &Bytes) -> Result<(Vec<ShardId>, Bytes), Refusal> {
     if count > SHARDS_MAX || rest.len() < 2 * count {
         return Err(invalid());
     }
-    let shards = rest[..2 * count]
-        .chunks_exact(2)
-        .map(|pair| ShardId(u16::from_le_bytes([pair[0], pair[1]])))
-        .collect();
+    let (shards, _) = rest[..2 * count].as_chunks();
+    let shards = shards.iter().map(|bytes| ShardId(u16::from_le_bytes(*bytes))).collect();
     let at = (4 + 2 * count).next_multiple_of(ALIGN);
     Ok((shards, bytes.get(at..).map(|_| bytes.slice(at..)).ok_or_else(invalid)?))
 }

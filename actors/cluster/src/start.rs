@@ -9,7 +9,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_peer::bulk::BulkServer;
 use tallymesh_peer::names::node_names;
@@ -157,7 +156,7 @@ pub async fn start(
     let (network, supervisor) = (supervisor.supervisor(PEERS), supervisor.supervisor(CLUSTER));
     let (disk, dir, clock) =
         (options.disk.clone(), options.data_dir.clone(), options.clock.clone());
-    let mut random = StdRng::from_os_rng();
+    let mut random: StdRng = rand::make_rng();
     let mut durable = store::read(&*disk, &dir)?;
     let has_cluster = alone_before.is_some();
     if let Some(cluster_id) = alone_before.filter(|_| durable == PersistentState::default()) {

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_cluster::AdminError;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
@@ -337,7 +336,7 @@ impl ShardRouter {
     /// # Errors
     /// Why it was refused, as text for operators.
     pub async fn add_tenant(&self, by: &Author, tenant: Tenant) -> Result<(), String> {
-        let record = TenantRecord::new(&mut StdRng::from_os_rng());
+        let record = TenantRecord::new(&mut rand::make_rng::<StdRng>());
         self.change(by, MetaCommand::AddTenant { tenant: tenant.clone(), record }).await?;
         self.has_heard(|state| state.tenants.contains_key(&tenant)).await;
         Ok(())

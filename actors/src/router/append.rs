@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use tallymesh_cluster::Cluster;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::ENTRY_BYTES_MAX;
@@ -40,7 +40,7 @@ pub(super) struct RequestNumbers {
 
 impl RequestNumbers {
     pub(super) fn new() -> Self {
-        Self { key: StdRng::from_os_rng().random(), next: AtomicU64::new(1) }
+        Self { key: rand::make_rng::<StdRng>().random(), next: AtomicU64::new(1) }
     }
 
     fn next(&self) -> u64 {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -158,7 +158,7 @@ impl Watch {
 
     /// Returns the preferred node if it is ready, otherwise another ready node, and otherwise one
     /// from `last_resorts`.
-    pub fn ready_node(&self, preferred: usize, random: &mut impl Rng) -> usize {
+    pub fn ready_node(&self, preferred: usize, random: &mut impl RngExt) -> usize {
         let (preferred, ready) = (preferred % self.fleet.nodes.len(), read(&self.ready));
         if ready[preferred] {
             return preferred;

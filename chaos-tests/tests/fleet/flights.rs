@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use reqwest::Client;
 use serde_json::Value;
 use tallymesh_chaos_tests::oracle::{Tallies, ValueOf, check_answer, tally};

@@ -104,7 +104,7 @@ impl Table {
     /// are aligned to the right.
     pub fn to_text(&self, pretty: bool) -> String {
         let mut table = comfy_table::Table::new();
-        table.load_preset(if pretty { UTF8_FULL_CONDENSED } else { NOTHING });
+        table.load_style(if pretty { UTF8_FULL_CONDENSED } else { NOTHING });
         // Terminals of containers and CI jobs often say that their width is 0.
         table.set_content_arrangement(if pretty && table.width() != Some(0) {
             ContentArrangement::Dynamic

@@ -15,7 +15,9 @@ use tallymesh_protocol::query::request::Zone;
 fn local_time(time: &str, tz: Option<&str>) -> String {
     let zone = tz.and_then(|tz| Zone::parse(tz).ok());
     match zone.zip(time.parse::<jiff::Timestamp>().ok()) {
-        Some((zone, at)) => at.to_zoned(zone.rules).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
+        Some((zone, at)) => {
+            at.to_zoned_datetime(zone.rules).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+        }
         None => time.to_owned(),
     }
 }

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine;
+use rand::Rng;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -194,7 +194,7 @@ fn secret(dir: &Path, name: &str) -> Result<(PathBuf, FileStatus), CertsError> {
         return Ok((path, FileStatus::Kept));
     }
     let mut random = [0; SECRET_BYTES];
-    StdRng::from_os_rng().fill_bytes(&mut random);
+    rand::make_rng::<StdRng>().fill_bytes(&mut random);
     let text = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(random);
     write(&path, &format!("{text}\n"), OWNER_ONLY)?;
     Ok((path, FileStatus::New))

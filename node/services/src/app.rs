@@ -78,7 +78,7 @@ impl App {
         clickhouse: Option<Arc<Export>>,
         (tables, current): (Arc<Tables>, Arc<Current>),
         admin_key: &str,
-    ) -> Result<AppState, rand::rand_core::OsError> {
+    ) -> Result<AppState, rand::rngs::SysError> {
         let thresholds = config.disk.thresholds();
         // The cluster's agreed clock replaces this machine's, because all nodes must validate
         // events and resolve relative time ranges in the same way.

@@ -154,7 +154,7 @@ impl Reading {
                 && differs(end - first)
                 && differs(current.to.min(kept.now) - current.from);
             let read_to = if is_unlike { read_from } else { read_to };
-            let read = Some((read_from, read_to)).filter(|_| read_from < read_to);
+            let read = (read_from < read_to).then_some((read_from, read_to));
             return Ok(Self {
                 from: read_from,
                 to: read_to,

@@ -414,7 +414,7 @@ impl Terms {
                 is_known
                     .then(|| (earlier * growth, vec![before.sure(), later.sure(), first.sure()]))
             };
-            rest.chunks_exact(3).take(against.usual().len()).find_map(of)
+            rest.as_chunks::<3>().0.iter().take(against.usual().len()).find_map(|same| of(same))
         };
         let Some((expected, numbers)) = usual.filter(|(expected, _)| *expected > 0.0) else {
             return Finding { value: Some(value), ..Finding::default() };

@@ -124,7 +124,7 @@ impl Weekly {
         ) else {
             return false;
         };
-        let now = now.to_zoned(zone.rules);
+        let now = now.to_zoned_datetime(zone.rules);
         let begins_on = |day: Weekday| {
             self.days.is_empty()
                 || DAYS

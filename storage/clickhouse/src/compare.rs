@@ -60,13 +60,17 @@ impl Stretch {
     /// Returns the month that contains `time_ms`. ClickHouse's tables are partitioned by month.
     /// `None` if the time is outside of the calendar.
     pub fn month(grain: Grain, time_ms: i64) -> Option<Self> {
-        let date = jiff::Timestamp::from_millisecond(time_ms).ok()?.to_zoned(TimeZone::UTC).date();
+        let date = jiff::Timestamp::from_millisecond(time_ms)
+            .ok()?
+            .to_zoned_datetime(TimeZone::UTC)
+            .date();
         Self::month_from(grain, date.first_of_month())
     }
 
     fn month_from(grain: Grain, first: Date) -> Option<Self> {
-        let start_ms =
-            |date: Date| Some(date.to_zoned(TimeZone::UTC).ok()?.timestamp().as_millisecond());
+        let start_ms = |date: Date| {
+            Some(date.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp().as_millisecond())
+        };
         Some(Self {
             grain,
             from_ms: start_ms(first)?,

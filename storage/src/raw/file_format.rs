@@ -203,7 +203,7 @@ pub fn directory(file: &[u8]) -> Option<Vec<Stretch>> {
     if header[..4] != MAGIC || number(4) != VERSION || verify(entries, number(12)).is_err() {
         return None;
     }
-    let stretch = |entry: &[u8]| {
+    let stretch = |entry: &[u8; ENTRY_BYTES]| {
         let of = |at: usize| u64::from_le_bytes(word(entry, at));
         let [arrived_from_ms, arrived_ms, from_ms, to_ms] =
             [16, 24, 32, 40].map(|at| of(at) as i64);
@@ -220,7 +220,7 @@ pub fn directory(file: &[u8]) -> Option<Vec<Stretch>> {
             bytes: of(56),
         }
     };
-    Some(entries.chunks_exact(ENTRY_BYTES).map(stretch).collect())
+    Some(entries.as_chunks().0.iter().map(stretch).collect())
 }
 
 impl Stretch {
@@ -261,10 +261,7 @@ fn take_part(bytes: &Bytes, at: &mut usize, from_ms: i64, to_ms: i64) -> Option<
     let (batch_bytes, skipped) = (of(0) as u32 as usize, (of(0) >> 32) as usize);
     let places_at = *at + PART_HEAD_BYTES;
     let places = bytes.get(places_at..places_at.checked_add(skipped.checked_mul(4)?)?)?;
-    let skipped = places
-        .chunks_exact(4)
-        .map(|place| u32::from_le_bytes([place[0], place[1], place[2], place[3]]))
-        .collect();
+    let skipped = places.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
     let batch_at = (places_at + places.len()).next_multiple_of(BATCH_ALIGN);
     let batch_end = batch_at.checked_add(batch_bytes).filter(|end| *end <= bytes.len())?;
     *at = batch_end.next_multiple_of(BATCH_ALIGN);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::{Hello, Lane, NodeId, Peers, Refusal, RefusalCode, Request, Rpc, RpcKind};
@@ -103,7 +103,7 @@ impl BootstrapService {
             waiting: None,
         });
         let engine =
-            tokio::sync::Mutex::new((Bootstrap::new(config, durable), StdRng::from_os_rng()));
+            tokio::sync::Mutex::new((Bootstrap::new(config, durable), rand::make_rng::<StdRng>()));
         Ok(Arc::new(Self { engine, disk, dir, clock, blocking, status }))
     }
 

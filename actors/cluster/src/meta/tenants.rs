@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tallymesh_protocol::definition::{DefinitionSet, MetricDefinition};
 use tallymesh_protocol::hash::{DEFAULT_TENANT, IdentityKeys, SECRET_BYTES};
@@ -42,7 +42,7 @@ pub struct TenantLimits {
 }
 
 impl TenantRecord {
-    pub fn new(random: &mut impl RngCore) -> Self {
+    pub fn new(random: &mut impl Rng) -> Self {
         let mut secret = [0; SECRET_BYTES];
         random.fill_bytes(&mut secret);
         Self {

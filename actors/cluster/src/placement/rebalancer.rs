@@ -16,7 +16,6 @@ use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt};
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_peer::names::node_names;
 use tallymesh_protocol::hash::ShardId;
@@ -461,7 +460,7 @@ async fn bootstrap(cluster: &Cluster, meta: &MetaGroup) {
         intake: cluster.inner.intake.clone(),
         tenants: BTreeMap::from([(
             Tenant::default(),
-            TenantRecord::new(&mut StdRng::from_os_rng()),
+            TenantRecord::new(&mut rand::make_rng::<StdRng>()),
         )]),
         members,
     };

@@ -20,8 +20,8 @@
 use std::io;
 
 use hmac::{Hmac, KeyInit, Mac};
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -315,7 +315,7 @@ fn opening(purpose: Purpose) -> [u8; OPENING_BYTES] {
     let mut opening = [0; OPENING_BYTES];
     opening[..MAGIC.len()].copy_from_slice(MAGIC);
     opening[MAGIC.len()..][..3].copy_from_slice(&[purpose as u8, VERSION_MIN, VERSION_MAX]);
-    StdRng::from_os_rng().fill(&mut opening[MAGIC.len() + 3..]);
+    rand::make_rng::<StdRng>().fill(&mut opening[MAGIC.len() + 3..]);
     opening
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::disk::{Disk, replace_file};
@@ -20,7 +20,7 @@ const VERSION: u32 = 1;
 pub struct NodeId(Uuid);
 
 impl NodeId {
-    pub fn random(random: &mut impl Rng) -> Self {
+    pub fn random(random: &mut impl RngExt) -> Self {
         Self(uuid::Builder::from_random_bytes(random.random()).into_uuid())
     }
 
@@ -73,7 +73,7 @@ pub struct BootId(pub u64);
 impl BootId {
     /// Uses the time for order, and random bits to tell apart runs that start within one
     /// millisecond.
-    pub fn new(wall_ms: i64, random: &mut impl Rng) -> Self {
+    pub fn new(wall_ms: i64, random: &mut impl RngExt) -> Self {
         Self(((wall_ms.max(0) as u64) << 16) | u64::from(random.random::<u16>()))
     }
 }
@@ -99,7 +99,7 @@ pub fn load_or_make(
     disk: &dyn Disk,
     dir: &Path,
     legacy_member: Option<u64>,
-    random: &mut impl Rng,
+    random: &mut impl RngExt,
 ) -> Result<NodeId, StorageError> {
     let path = dir.join(NAME);
     if disk.exists(&path) {

@@ -10,7 +10,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::{
     Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageIOError,
 };
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use tallymesh_protocol::log_format::FORMAT_LISTS;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
@@ -102,7 +102,7 @@ impl StateMachine {
         let mut applied = self.shared.write();
         // On a panic, this guard is dropped before the lock is released, so the next reader knows
         // that the entry was only partly applied.
-        let _unwinding = StopOnUnwind(&self.snapshots.stop, entry.log_id.index);
+        let unwinding = StopOnUnwind(&self.snapshots.stop, entry.log_id.index);
         let (index, before_ms) = (entry.log_id.index, applied.state.log_time_ms());
         let done = match &entry.payload {
             EntryPayload::Normal(command) => {
@@ -140,6 +140,9 @@ impl StateMachine {
             state: &applied.state,
             by,
         });
+        drop(unwinding);
+        // The lock is not fair by itself, so queries would get no turn while a replica catches up.
+        RwLockWriteGuard::unlock_fair(applied);
         Ok(outcome)
     }
 }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 use tallymesh_cluster::ONLY_NODE;
@@ -168,7 +167,7 @@ impl Restoring {
                 note
             }
         };
-        let node = load_or_make(&*disk, &dir, Some(ONLY_NODE), &mut StdRng::from_os_rng())?;
+        let node = load_or_make(&*disk, &dir, Some(ONLY_NODE), &mut rand::make_rng::<StdRng>())?;
         let me = NodeDescriptor {
             node,
             name: options.name.clone(),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rkyv::util::AlignedVec;
 use tallymesh_cluster::meta::settings::{IntakeSettings, SettingsChange};
 use tallymesh_cluster::meta::{MetaCommand, MetaState, Placement};

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tallymesh_cluster::bootstrap::NodeDescriptor;
 use tallymesh_cluster::meta::audit::{Author, with_audit_entry};
@@ -167,7 +166,7 @@ async fn open_cluster_of_one(
             cluster
         }
     };
-    let mut random = StdRng::from_os_rng();
+    let mut random: StdRng = rand::make_rng();
     let me = NodeDescriptor {
         node: load_or_make(disk, dir, Some(ONLY_NODE), &mut random)?,
         name: options.name.clone(),

@@ -5,7 +5,7 @@
 use std::fmt::Write;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::fleet::wall_clock::rfc3339;

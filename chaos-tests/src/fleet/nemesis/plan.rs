@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use crate::fleet::store::fault_proxy::Trouble;
@@ -376,7 +376,7 @@ pub fn plan(seed: u64, outlines: &Outlines) -> Vec<Step> {
 
 fn step(kind: Kind, outlines: &Outlines, random: &mut StdRng) -> Step {
     let nodes: Vec<usize> = (0..outlines.nodes).collect();
-    let pair: Vec<usize> = nodes.choose_multiple(random, 2).copied().collect();
+    let pair: Vec<usize> = nodes.sample(random, 2).copied().collect();
     let target = match kind {
         Kind::KillLeader | Kind::Pause | Kind::Move | Kind::StoreCutOff => {
             usize::from(random.random_range(0..outlines.shards))

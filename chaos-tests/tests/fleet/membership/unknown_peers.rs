@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tallymesh_chaos_tests::fleet::Fleet;
 use tallymesh_chaos_tests::fleet::node::StartOptions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

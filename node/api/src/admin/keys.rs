@@ -4,7 +4,6 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 use tallymesh_cluster::meta::MetaCommand;
@@ -383,7 +382,7 @@ async fn make(
     record: impl FnOnce(KeyDigest) -> KeyRecord,
     ends: Option<(String, i64)>,
 ) -> Result<KeyMade, Problem> {
-    let NewKey { text, id, digest } = NewKey::make(scopes, &mut StdRng::from_os_rng());
+    let NewKey { text, id, digest } = NewKey::make(scopes, &mut rand::make_rng::<StdRng>());
     let record = record(digest);
     let about = shown(app, &id, &record);
     let command = MetaCommand::AddKey { id: id.clone(), record, at_ms: app.now_ms(), ends };

@@ -298,7 +298,7 @@ impl Shared {
         let next = |last: i64| Some(last.max(now) + i64::from(records));
         let last = self
             .offsets
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .unwrap_or_else(|last| last);
         last.max(now)
     }

@@ -77,10 +77,7 @@ impl Rows {
         let mut first = rows.frame().await?;
         if first[0] == TYPES {
             first.advance(HEAD_BYTES + 2);
-            rows.types = first
-                .chunks_exact(4)
-                .map(|of| u32::from_be_bytes([of[0], of[1], of[2], of[3]]))
-                .collect();
+            rows.types = first.as_chunks().0.iter().copied().map(u32::from_be_bytes).collect();
             first = rows.frame().await?;
         }
         if first[0] != COLUMNS {

@@ -15,8 +15,8 @@ use pgwire::messages::startup::{
     SecretKey, SslRequest, Startup,
 };
 use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage};
+use rand::Rng;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
 use tallymesh_protocol::error::ErrorCode;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -246,7 +246,7 @@ impl Handshake<'_> {
             }
         }
         settings.begin();
-        let mut random = StdRng::from_os_rng();
+        let mut random: StdRng = rand::make_rng();
         let (secret, cancelled) = (random.next_u32() as i32, Arc::new(Notify::new()));
         let number = {
             let mut running = self.shared.running.lock();

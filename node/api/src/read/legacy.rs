@@ -279,7 +279,7 @@ async fn daily(
     let once = |name: &str| once(&pairs, name);
     let today = Timestamp::from_millisecond(app.now_ms())
         .map_err(|e| Problem::new(ErrorCode::Internal, e.to_string()))?
-        .to_zoned(jiff::tz::TimeZone::UTC)
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC)
         .date();
     let start = once("start")?.map_or(Ok(DAILY_START), |text| date("start", text))?;
     let end = once("end")?.map_or(Ok(today), |text| date("end", text))?;
@@ -297,7 +297,7 @@ async fn daily(
     let source = once("source")?.unwrap_or(DAILY_SOURCE).to_owned();
     let filter = Filter::any_of("source", [Some(source)]);
     let first_of = |day: Date| {
-        day.to_zoned(jiff::tz::TimeZone::UTC).map(|day| day.timestamp().as_millisecond())
+        day.to_zoned_datetime(jiff::tz::TimeZone::UTC).map(|day| day.timestamp().as_millisecond())
     };
     let range = |field, day| {
         first_of(day)

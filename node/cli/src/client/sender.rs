@@ -10,6 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodes::NodeRotation;
 use parking_lot::Mutex;
+use rand::RngExt;
+use rand::rngs::SmallRng;
 use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
@@ -324,11 +326,7 @@ impl Sender {
             }
             // Jitter keeps senders that were refused at the same time from all retrying at the same
             // time.
-            let jitter = 0.75
-                + 0.5
-                    * rand::Rng::random::<f64>(
-                        &mut <rand::rngs::SmallRng as rand::SeedableRng>::from_os_rng(),
-                    );
+            let jitter = rand::make_rng::<SmallRng>().random_range(0.75..1.25);
             let wait = pause.mul_f64(jitter).max(at_least);
             if started.elapsed() + wait > self.retry_for {
                 return Err(error);

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use jiff::tz::TimeZone;
+use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 use serde_json::json;
 use tallymesh_protocol::time::time_zones;
 use tallymesh_storage::clock::{Clock, SystemClock};
@@ -240,7 +240,7 @@ impl Source {
             .map_or(args.batch, |r| args.batch.min((r as f64 / BATCHES_PER_SECOND).ceil() as u64));
         let Some(path) = &args.file else {
             let count = args.count.unwrap_or(COUNT_DEFAULT);
-            let seed = args.seed.unwrap_or_else(|| SmallRng::from_os_rng().next_u64());
+            let seed = args.seed.unwrap_or_else(|| rand::make_rng::<SmallRng>().next_u64());
             let mut made_up = GeneratedEvents::new(
                 seed,
                 SystemClock::new().wall_ms(),

@@ -104,7 +104,9 @@ fn sign(v: f64) -> f64 {
 /// Returns a part of the UTC time given in Unix seconds, or NaN if the time is invalid.
 fn part(seconds: f64, of: impl Fn(DateTime) -> i16) -> f64 {
     let moment = seconds.is_finite().then(|| Timestamp::from_second(seconds as i64).ok()).flatten();
-    moment.map_or(f64::NAN, |moment| f64::from(of(moment.to_zoned(TimeZone::UTC).datetime())))
+    moment.map_or(f64::NAN, |moment| {
+        f64::from(of(moment.to_zoned_datetime(TimeZone::UTC).datetime()))
+    })
 }
 
 fn year(seconds: f64) -> f64 {

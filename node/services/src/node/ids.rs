@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 
 /// Counts up from a random start. These IDs are as unique as random ones, but need no random number
 /// generator on the hot path.
@@ -18,8 +18,8 @@ impl IdGenerator {
     ///
     /// # Errors
     /// The operating system provides no random numbers.
-    pub fn new() -> Result<Self, rand::rand_core::OsError> {
-        let start = u128::from(OsRng.try_next_u64()?) << 64 | u128::from(OsRng.try_next_u64()?);
+    pub fn new() -> Result<Self, rand::rngs::SysError> {
+        let start = u128::from(SysRng.try_next_u64()?) << 64 | u128::from(SysRng.try_next_u64()?);
         Ok(Self { start, next: AtomicU64::new(0) })
     }
 

@@ -317,7 +317,7 @@ impl ClientPermit {
     fn take(client: &Arc<Client>, of: fn(&Client) -> &AtomicUsize, max: usize) -> Option<Self> {
         let max = if max == 0 { usize::MAX } else { max };
         let taken = of(client)
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1));
         taken.ok().map(|_| Self { client: client.clone(), of })
     }
 }

@@ -65,7 +65,7 @@ impl ScalarUDFImpl for JsonObject {
         let is_json: Vec<bool> =
             args.arg_fields.iter().map(|field| field.metadata().contains_key(JSON)).collect();
         let objects = (0..args.number_rows).map(|row| {
-            let pairs = columns.chunks_exact(2).zip(is_json.chunks_exact(2));
+            let pairs = columns.as_chunks::<2>().0.iter().zip(is_json.as_chunks::<2>().0);
             let members = pairs.map(|(pair, is_json)| {
                 let name = match value(&pair[0], row)? {
                     Value::Null => return exec_err!("a name in {} is null", self.name()),

@@ -203,8 +203,7 @@ fn values(bytes: &[u8]) -> Option<Expr> {
 
 /// Decodes PostgreSQL's binary `numeric` format, which uses groups of four digits.
 fn numeric(bytes: &[u8]) -> Option<String> {
-    let numbers: Vec<i16> =
-        bytes.chunks_exact(2).map(|pair| i16::from_be_bytes([pair[0], pair[1]])).collect();
+    let numbers: Vec<i16> = bytes.as_chunks().0.iter().copied().map(i16::from_be_bytes).collect();
     let [_, weight, sign, scale, digits @ ..] = &numbers[..] else { return None };
     let digit = |at: i32| {
         usize::try_from(at).ok().and_then(|at| digits.get(at)).copied().unwrap_or_default()

@@ -30,7 +30,7 @@ impl Terms {
         let is_there = |older: Option<&Seen>| older.is_some_and(|older| older.number > 0.0);
         match against.usual().len() {
             0 => is_there(rest.first()),
-            times => rest.chunks_exact(3).take(times).any(|same| is_there(same.last())),
+            times => rest.as_chunks::<3>().0.iter().take(times).any(|same| is_there(same.last())),
         }
     }
 }

@@ -190,9 +190,11 @@ pub(in crate::alert) fn judge(seen: &[Seen]) -> Option<Deviation> {
 /// Compares the present with the earlier periods. Returns the deviation and the number of periods
 /// used, or `None` if none is usable.
 fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviation, usize)> {
-    let known = |then: &[Seen]| then.iter().map(|seen| seen.value).collect::<Option<Vec<f64>>>();
-    let then: Vec<Vec<f64>> = earlier
-        .chunks_exact(EACH)
+    let known =
+        |then: &[Seen; EACH]| then.iter().map(|seen| seen.value).collect::<Option<Vec<f64>>>();
+    let (periods, _) = earlier.as_chunks();
+    let then: Vec<Vec<f64>> = periods
+        .iter()
         .filter_map(known)
         .filter(|then| then[4..].iter().all(|count| *count > 0.0))
         .collect();

@@ -199,7 +199,7 @@ fn inconsistent_columns_are_refused() {
         |b| b.keys.truncate(2),
         |b| b.times.truncate(2),
         |b| b.ids.push(5),
-        |b| b.users.truncate(0),
+        |b| b.users.clear(),
         |b| b.sessions.push(1),
         |b| b.values.truncate(1),
     ];

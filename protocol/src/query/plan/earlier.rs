@@ -1,7 +1,7 @@
 //! Plans the earlier time range that a query is compared with, and decides which part of that range
 //! belongs to each step of the query.
 
-use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
+use jiff::{Span, Timestamp, ToSpan, Unit, ZonedDateTime};
 
 use super::{QueryPlan, StoredFrom, is_distorted, scan, tile};
 use crate::error::{ErrorCode, Problem};
@@ -220,7 +220,7 @@ fn back_to(at_ms: i64, from_ms: i64, zone: &Zone) -> Result<Shift, Problem> {
 }
 
 impl Shift {
-    fn apply(self, at_ms: i64, zone: &Zone) -> Result<Zoned, Problem> {
+    fn apply(self, at_ms: i64, zone: &Zone) -> Result<ZonedDateTime, Problem> {
         match self {
             Self::Days(days) => {
                 local(at_ms, zone)?.checked_sub(days.days()).map_err(|_| no_earlier())
@@ -285,9 +285,9 @@ fn clocks_stand(zone: &Zone, here_ms: i64, there_ms: i64) -> bool {
         && there == offset(there_ms.saturating_sub(DAY_MS + HOUR_MS))
 }
 
-fn local(at_ms: i64, zone: &Zone) -> Result<Zoned, Problem> {
+fn local(at_ms: i64, zone: &Zone) -> Result<ZonedDateTime, Problem> {
     Timestamp::from_millisecond(at_ms)
-        .map(|at| at.to_zoned(zone.rules.clone()))
+        .map(|at| at.to_zoned_datetime(zone.rules.clone()))
         .map_err(|_| no_earlier())
 }
 

@@ -283,7 +283,7 @@ fn adjacent_ranges_neither_share_nor_miss_events() {
         // Three years of months, so that each grain is needed for some of them.
         let month = |n: i16| {
             jiff::civil::date(2024 + n / 12, (n % 12 + 1) as i8, 1)
-                .to_zoned(zone.rules.clone())
+                .to_zoned_datetime(zone.rules.clone())
                 .expect("a date")
                 .timestamp()
         };
@@ -384,7 +384,8 @@ const ZONES: [&str; 8] = [
 
 /// Returns a label for the step that contains a minute, using only that minute's local time.
 fn label(zone: &Zone, width: StepWidth, at_ms: i64) -> (jiff::civil::Date, i64, i32) {
-    let at = Timestamp::from_millisecond(at_ms).expect("in range").to_zoned(zone.rules.clone());
+    let at =
+        Timestamp::from_millisecond(at_ms).expect("in range").to_zoned_datetime(zone.rules.clone());
     match width {
         StepWidth::Day => (at.date(), 0, 0),
         // Weeks begin on Mondays here.

@@ -129,7 +129,7 @@ fn local(time: &str, zone: &Zone, reader: Reader, is_day: bool) -> String {
     };
     time.parse::<Timestamp>().map_or_else(
         |_| time.to_owned(),
-        |at| at.to_zoned(zone.rules.clone()).strftime(format).to_string(),
+        |at| at.to_zoned_datetime(zone.rules.clone()).strftime(format).to_string(),
     )
 }
 

@@ -81,7 +81,7 @@ impl Zone {
 
     /// The first moment of a date: midnight, or the next moment if the clock skips it.
     pub(crate) fn start_of(&self, date: civil::Date) -> Result<i64, jiff::Error> {
-        Ok(date.to_zoned(self.rules.clone())?.timestamp().as_millisecond())
+        Ok(date.to_zoned_datetime(self.rules.clone())?.timestamp().as_millisecond())
     }
 
     /// Name of the first day of the week, if it is not Monday.
@@ -286,7 +286,7 @@ impl TimeRange {
             || bad_range("range", format!("`{}` begins before the year 1", span_text(span_ms)));
         let now = Timestamp::from_millisecond(now_ms)
             .map_err(|_| outside())?
-            .to_zoned(zone.rules.clone());
+            .to_zoned_datetime(zone.rules.clone());
         let steps = (span_ms + width.ms() - 1) / width.ms();
         let range = if let Some(unit) = width.unit() {
             let start = |steps: i64| -> Result<i64, jiff::Error> {
@@ -383,7 +383,7 @@ pub fn moment(field: &str, text: &str, zone: &Zone) -> Result<i64, Problem> {
             .map(|number: i64| if SECONDS.contains(&number) { number * SECOND_MS } else { number })
     } else if text.len() == 10 {
         date(text)
-            .and_then(|d| d.to_zoned(zone.rules.clone()).ok())
+            .and_then(|d| d.to_zoned_datetime(zone.rules.clone()).ok())
             .map(|z| z.timestamp().as_millisecond())
     } else {
         // An unescaped `+` in a URL arrives as a space.

@@ -151,7 +151,7 @@ impl Rounds {
         let left = self.left.take().unwrap_or_default();
         let parts = left
             .into_iter()
-            .flat_map(|stretch| cut(stretch, Some(length_ms).filter(|_| stretch.grain == grain)));
+            .flat_map(|stretch| cut(stretch, (stretch.grain == grain).then_some(length_ms)));
         self.left = Some(parts.collect());
     }
 

@@ -88,7 +88,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut dice = Dice(seed);
         let kept_ms = dice.one_in(2).then_some(12 * DAY_MS as u64);
-        let agreed = Some(JourneySettings { kept_ms, generation: 0 }).filter(|_| !dice.one_in(4));
+        let agreed = (!dice.one_in(4)).then_some(JourneySettings { kept_ms, generation: 0 });
         let mut oracle = Oracle::default();
         agreed.and(kept_ms).into_iter().for_each(|kept_ms| oracle.expire(BASE_MS - kept_ms as i64));
         Self {

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 use tallymesh_protocol::access::{Scope, Scopes};
@@ -27,7 +27,7 @@ pub struct NewKey {
 }
 
 impl NewKey {
-    pub fn make(scopes: Scopes, random: &mut impl Rng) -> Self {
+    pub fn make(scopes: Scopes, random: &mut impl RngExt) -> Self {
         let kind = if scopes.has(Scope::Admin) {
             'a'
         } else if scopes.has(Scope::Query) || scopes.has(Scope::Sql) {

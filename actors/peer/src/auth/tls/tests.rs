@@ -117,7 +117,10 @@ async fn client_without_a_certificate_is_refused_and_told() {
     for certificate in super::files::certificates(&files.ca).expect("CA") {
         roots.add(certificate).expect("CA");
     }
-    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let mut config = builder.expect("versions").with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let (near, far) = tokio::io::duplex(16 << 10);
     let dialling = async {

@@ -279,7 +279,7 @@ pub async fn answer(
     let engine = app.named.engine.get().map_or(&own as &dyn Engine, |engine| &**engine);
     let deletions = Stamp::of(app.router.agreed().state(), &caller.tenant);
     // A node that is cut off may have missed some.
-    let ttl = Some(header.ttl.duration()).filter(|_| app.router.has_current_metadata());
+    let ttl = app.router.has_current_metadata().then_some(header.ttl.duration());
     let (answered, left) = app
         .named
         .answers

@@ -79,7 +79,7 @@ pub async fn run(
         .map_err(|_| CliError::Usage(format!("--tz {}: there is no such time zone", args.tz)))?;
     let today = jiff::Timestamp::from_millisecond(SystemClock::new().wall_ms())
         .unwrap_or_default()
-        .to_zoned(zone.clone())
+        .to_zoned_datetime(zone.clone())
         .date();
     let (from, to) = days(&range, today).map_err(CliError::Usage)?;
     let mut pairs = Pairs::new();
@@ -324,7 +324,7 @@ async fn ours(
             let event = row["group"]["event"].as_str().unwrap_or_default().to_owned();
             let events = row["values"]["events"].as_f64().unwrap_or_default() as u64;
             *pairs
-                .entry((time.to_zoned(zone.clone()).date(), event))
+                .entry((time.to_zoned_datetime(zone.clone()).date(), event))
                 .or_default()
                 .ours
                 .get_or_insert(0) += events;

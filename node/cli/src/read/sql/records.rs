@@ -74,7 +74,7 @@ impl Rows {
 
     fn side_by_side(&self) -> String {
         let mut table = comfy_table::Table::new();
-        table.load_preset(UTF8_FULL_CONDENSED).set_content_arrangement(ContentArrangement::Dynamic);
+        table.load_style(UTF8_FULL_CONDENSED).set_content_arrangement(ContentArrangement::Dynamic);
         table.set_header(self.columns.iter().map(|column| Cell::new(printable(&column.name))));
         for row in &self.rows {
             // No thousands separators, because a number may be a year.

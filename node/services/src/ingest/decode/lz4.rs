@@ -1,9 +1,8 @@
 //! Decodes one or more consecutive lz4 frames (`lz4_Frame_format.md`). Frames that are marked as
 //! skippable are ignored.
 //!
-//! `lz4_flex` accepts a stream that ends between two blocks as complete, so a truncated body would
-//! lose its end silently. Therefore all frames are first checked for their end marks, using only
-//! the block lengths.
+//! All frames are first checked for their end marks, using only the block lengths, so that a
+//! truncated body never loses its end silently.
 
 use std::io::{self, Read};
 

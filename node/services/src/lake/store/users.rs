@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::ONLY_NODE;
@@ -121,7 +121,7 @@ impl Seen {
 
 /// A random number that never has [`SAVED_TAG`].
 fn random() -> u64 {
-    SmallRng::from_os_rng().next_u64() >> (u64::BITS - RANDOM_BITS)
+    rand::make_rng::<SmallRng>().next_u64() >> (u64::BITS - RANDOM_BITS)
 }
 
 /// The number under which this node signs.

@@ -130,7 +130,7 @@ impl Quotas {
         let quota = self.of(tenant);
         let taken = quota
             .queries
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1));
         if taken.is_ok() {
             return Ok(Some(TenantQueryPermit(quota)));
         }

@@ -5,6 +5,16 @@ fn hashes(range: std::ops::Range<u32>) -> impl Iterator<Item = u64> {
     range.map(|i| text_hash(format!("u_{i}").as_bytes()))
 }
 
+/// Replicas compare checksums of these bytes, also between builds. `datasketches` 0.8 has another
+/// order for the registers that do not fit into four bits.
+#[test]
+fn large_registers_of_a_sketch_keep_their_order() {
+    let bytes = sketch_of(0..300_000).serialize();
+    let (large, _) = bytes[40 + (1 << HLL_LG_K) / 2..].as_chunks::<4>();
+    let slots = large.iter().map(|&[low, high, ..]| u16::from_le_bytes([low, high]));
+    assert_eq!(Vec::from_iter(slots), [2051, 316, 949, 2780, 6365]);
+}
+
 #[test]
 fn small_sets_are_exact_and_large_ones_within_their_stated_error() {
     let mut set = Distinct::default();

@@ -2,7 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tallymesh_replica::raft::Group;
 
 use super::*;
