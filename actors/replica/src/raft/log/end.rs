@@ -46,6 +46,30 @@ impl LogEnd {
         Ok(last.max(purged))
     }
 
+    /// If the log ends before `last`, returns the index of its first entry of a later term.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be read.
+    pub(in crate::raft) fn first_of_later_term(
+        &self,
+        last: LogId,
+    ) -> Result<Option<u64>, StorageError> {
+        let entries = self.wal.state(self.shard.0)?.entries;
+        let Some((first, end)) = entries.filter(|(_, end)| *end < last.index) else {
+            return Ok(None);
+        };
+        let mut found = None;
+        for index in (first..=end).rev() {
+            match self.wal.read(self.shard.0, index..index + 1)?.first() {
+                Some(entry) if codec::decode_log_id(index, &entry.meta)? > last => {
+                    found = Some(index)
+                }
+                _ => break,
+            }
+        }
+        Ok(found)
+    }
+
     /// See [`Wal::mark_saved`].
     pub fn mark_saved(&self, upto: u64) {
         self.wal.mark_saved(self.shard.0, upto);

@@ -176,6 +176,7 @@ impl ReplicaServer {
                 // A repeated request waits here, and then finds the snapshot installed.
                 let turn = self.installing.clone().lock_owned().await;
                 fetch.fetch(request.from, request.shard, manifest).await?;
+                voter.truncate_for_snapshot(vote, snapshot.meta.last_log_id).await;
                 // The task does not outlive the Raft group.
                 let installed = ReplicaRuntime::spawn_task(async move {
                     let _turn = turn;

@@ -287,6 +287,24 @@ impl Voter {
         let statuses: BTreeMap<u64, VoterStatus> = answers.into_iter().flatten().collect();
         VoterReports { missing: asked - statuses.len(), statuses }
     }
+
+    /// Deletes entries that come before the end of a leader's snapshot but have a later term. They
+    /// cannot be committed. openraft keeps them until it purges, and after a crash before that, the
+    /// log could never continue.
+    pub(super) async fn truncate_for_snapshot(&self, vote: Vote<u64>, last: Option<LogId>) {
+        let Some(last) = last else { return };
+        // An unreadable entry must not hold up the snapshot that replaces it.
+        let Ok(Some(index)) = self.0.end.first_of_later_term(last) else { return };
+        // If the vote is accepted, the conflict at this index truncates the log durably.
+        let conflict = AppendEntriesRequest {
+            vote,
+            prev_log_id: Some(LogId { index, ..last }),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        // Installing the snapshot reports an outdated vote or a stopped replica.
+        let _ = self.0.raft.append_entries(conflict).await;
+    }
 }
 
 /// Makes a replica record a vote of a later term durably. Returns whether it did.

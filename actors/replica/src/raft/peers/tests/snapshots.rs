@@ -200,3 +200,65 @@ async fn snapshot_is_installed_even_if_the_caller_has_gone_and_the_next_one_wait
     leader_node.end().await;
     node.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn shorter_log_of_a_later_term_is_truncated_before_a_snapshot_is_installed() {
+    use openraft::{Entry, EntryPayload, Membership};
+
+    let id = codec::log_id;
+    let members = BTreeMap::from([7, 8, 9].map(|member| (member, Peer::default())));
+    let members = Membership::new(vec![[7, 8, 9].into()], members);
+    // Sends a whole log, given the term of each entry.
+    let send = async |node: &Node, term: u64, terms: &[u64], leader_commit: Option<LogId>| {
+        let entries = terms.iter().zip(0..).map(|(term, index)| Entry {
+            log_id: id(*term, index),
+            payload: match index {
+                0 => EntryPayload::Membership(members.clone()),
+                _ => EntryPayload::Blank,
+            },
+        });
+        let append = AppendEntriesRequest::<ShardRaft> {
+            vote: Vote::new_committed(term, 7),
+            prev_log_id: None,
+            entries: entries.collect(),
+            leader_commit,
+        };
+        let answer = node.replica.raft().append_entries(append).await.expect("runs");
+        assert_eq!(answer, AppendEntriesResponse::Success);
+    };
+    let (source, node) = (Node::start(8).await, Node::start(9).await);
+    send(&node, 3, &[0, 2, 3, 3], None).await;
+    send(&source, 4, &[0, 2, 2, 2, 2, 2, 2], Some(id(2, 6))).await;
+    reach(&source, 6).await;
+    source.replica.trigger_snapshot();
+    tokio::time::timeout(TIMEOUT, source.replica.wait_for_snapshot()).await.expect("in time");
+    let snapshot = source.replica.raft().get_snapshot().await.expect("runs").expect("a snapshot");
+    let notice =
+        |term| message::encode_snapshot(Vote::new_committed(term, 7), &snapshot).expect("encodes");
+    let server = ReplicaServer::new(node.replica.voter(Arc::new(node.peers.clone())));
+    let last = || server.voter().status().last;
+
+    asked(&server, RpcKind::InstallSnapshot, notice(2)).await.expect("answered");
+    assert_eq!(last(), Some(id(3, 3)), "a deposed leader deletes nothing");
+
+    // The purge waits for the state, so this is the log that a crash would leave.
+    let held = hold_state(&node);
+    let installed = tokio::spawn({
+        let (server, notice) = (server.clone(), notice(4));
+        async move { asked(&server, RpcKind::InstallSnapshot, notice).await }
+    });
+    let truncated = async {
+        while last() != Some(id(2, 1)) {
+            assert!(!installed.is_finished(), "the log still ends with {:?}", last());
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, truncated).await.expect("only term 3 is deleted");
+    drop(held);
+    installed.await.expect("no panic").expect("installed");
+
+    send(&node, 4, &[0, 2, 2, 2, 2, 2, 2, 4], Some(id(4, 7))).await;
+    reach(&node, 7).await;
+    source.end().await;
+    node.end().await;
+}
