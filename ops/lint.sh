@@ -24,8 +24,9 @@ crate=()
 is_library=false
 while (($#)); do
   case $1 in
-    -C | --out-dir) shift ;;
-    --emit=* | --json=* | --error-format=*) ;;
+    # Cargo has unused crates reported to it, and would drop those reports again.
+    -C | --out-dir | --force-warn) shift ;;
+    --emit=* | --force-warn=* | --json=* | --error-format=*) ;;
     --crate-type) [ "$2" != lib ] || is_library=true; crate+=("$1") ;;
     *) crate+=("$1") ;;
   esac

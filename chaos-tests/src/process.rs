@@ -19,7 +19,7 @@ const POLL_MS: u64 = 20;
 /// without a connection. After the timeout, the next check finds the node running.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Finds the built binary: either next to this test's executable, or at the path in
+/// Finds the built binary: either in a folder above this test's executable, or at the path in
 /// `TALLYMESH_BIN`.
 ///
 /// # Errors
@@ -29,15 +29,12 @@ pub fn binary() -> Result<PathBuf> {
         return Ok(path.into());
     }
     let own = std::env::current_exe()?;
-    let path = own
-        .ancestors()
-        .nth(2)
-        .context("the test binary has no target directory")?
-        .join("tallymesh");
-    if !path.exists() {
-        bail!("{} does not exist: run `cargo build` first, or set TALLYMESH_BIN", path.display());
-    }
-    Ok(path)
+    // Cargo does not promise how deep below the programs it puts tests.
+    let found = own.ancestors().map(|dir| dir.join("tallymesh")).find(|path| path.is_file());
+    found.with_context(|| {
+        let own = own.display();
+        format!("no `tallymesh` above {own}: run `cargo build` first, or set TALLYMESH_BIN")
+    })
 }
 
 /// Finds a program that tests need. Its path is taken from the environment variable `variable`, or

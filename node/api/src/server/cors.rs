@@ -19,9 +19,7 @@ const METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, DELETE");
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("x-request-id,retry-after,etag,tallymesh-receipt,tallymesh-cursor");
 /// The `Vary` header, as the CORS layer of the routes for events sets it.
-pub const VARIES: HeaderValue = HeaderValue::from_static(
-    "origin, access-control-request-method, access-control-request-headers",
-);
+pub const VARIES: HeaderValue = HeaderValue::from_static("origin, access-control-request-headers");
 /// Seconds for which browsers cache a preflight response.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("3600");
 

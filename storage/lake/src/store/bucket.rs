@@ -110,6 +110,10 @@ fn builder_for(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, 
             Ok(_) if value.contains(char::is_control) => {
                 return Err(format!("{name} contains a line break or another control character"));
             }
+            // These are sent in headers.
+            Ok(Key::AccessKeyId | Key::Token) if !value.is_ascii() => {
+                return Err(format!("{name} contains a character that is not ASCII"));
+            }
             Ok(key) => builder = builder.with_config(key, value),
         }
     }

@@ -10,12 +10,13 @@ use std::error::Error;
 const ANSWER_CHARS_MAX: usize = 300;
 
 /// Advice, and the words in an explanation that call for it. The first match counts.
-const ADVICE: [(&[&str], &str); 12] = [
+const ADVICE: [(&[&str], &str); 13] = [
     (
         &["/latest/api/token", "/latest/meta-data/"],
         "found no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the \
          machine a role (~/.aws and AWS_PROFILE are not read)",
     ),
+    (&["invalid uri"], "cannot make a request: check the addresses that the AWS_ variables name"),
     (&["UnknownIssuer"], "set AWS_CA_BUNDLE to the file with the issuer's certificate"),
     (&["InvalidContentType"], "if the server has no TLS, begin the endpoint with http://"),
     (

@@ -76,6 +76,8 @@ fn malformed_settings_are_refused_without_being_repeated() {
     let variables = [
         ("AWS_ENDPOINT_URL", "10.0.0.9:9000"),
         ("AWS_SESSION_TOKEN", "hush\nhush"),
+        ("AWS_SESSION_TOKEN", "hush…"),
+        ("AWS_ACCESS_KEY_ID", "“hush”"),
         ("AWS_CA_BUNDLE", "/missing"),
         ("AWS_CA_BUNDLE", "/dev/null"),
     ];
