@@ -364,10 +364,17 @@ impl Sender {
             request = request.header("Idempotency-Key", key);
         }
         if let Some(label) = &self.import_label {
-            request = request.header("Import-Label", label);
+            // As bytes, so that a label that is not ASCII reaches the node, which says what it takes.
+            request = request.header("Import-Label", label.as_bytes());
         }
         let response = match request.send().await {
             Ok(response) => response,
+            // Nothing was sent, and another attempt would be the same.
+            Err(e) if e.is_builder() => {
+                return Err(CliError::Usage(
+                    "an import label cannot have control characters".to_owned(),
+                ));
+            }
             Err(e) => {
                 return Ok(Attempt::Retry {
                     error: client.transport_error(&e),

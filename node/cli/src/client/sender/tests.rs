@@ -171,3 +171,14 @@ async fn a_proxy_that_stands_in_for_the_node_is_asked_again() {
         sender.clients[0].poll("/v1/events", "work").await.expect("told");
     assert_eq!(state["count"], 2);
 }
+
+#[tokio::test]
+async fn a_label_that_is_not_valid_is_not_taken_for_a_node_that_is_down() {
+    for (label, sent) in [("märz", 1), ("a\nb", 0)] {
+        let (sender, requests) = node(vec![busy(ErrorCode::BadRequest)]).await;
+        let sender = sender.labelled(Some(label.to_owned()));
+        let error = sender.send(&batch()).await.expect_err("is refused").to_string();
+        assert!(!error.contains("no node answers"), "{error}");
+        assert_eq!(requests.load(Ordering::SeqCst), sent, "{label}");
+    }
+}
