@@ -56,13 +56,17 @@ const ENDPOINTS: [&str; 6] = [
         PageProblems
     )
 )]
-async fn get_config(State(app): State<AppState>) -> Json<Value> {
+async fn get_config(State(app): State<AppState>, headers: HeaderMap) -> Json<Value> {
+    // DuckDB 2.0 makes a secret of nothing but this region, and prefers it to the user's own. Java
+    // clients need the region under this name.
+    let is_duckdb = headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"duckdb/"));
     // DuckDB ignores its own credentials for the bucket if a table has a configuration. So the
     // access settings are only sent here, not with each table.
     let defaults: Map<String, Value> = app
         .tables
         .access()
         .into_iter()
+        .filter(|(name, _)| !(is_duckdb && *name == "client.region"))
         .map(|(name, value)| (name.to_owned(), json!(value)))
         // Java clients that ignore `endpoints` would post a report after each scan, and log that
         // it was refused.

@@ -452,6 +452,20 @@ async fn a_key_for_sql_opens_the_tables_of_its_tenant_and_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn duckdb_gets_no_region_that_would_replace_its_own_secret() {
+    let node = TestNode::start_with(|config| {
+        config.lake.url = "s3://bucket?endpoint=http://127.0.0.1:1&region=eu-west-1".to_owned();
+    })
+    .await;
+    for (agent, region) in [("duckdb/v2.0.0(linux_amd64)", None), ("Apache", Some("eu-west-1"))] {
+        let request = node.request(Method::GET, "/iceberg/v1/config").header("user-agent", agent);
+        let defaults = answer(request).await.body["defaults"].take();
+        assert_eq!(defaults["s3.region"], "eu-west-1", "{agent}");
+        assert_eq!(defaults["client.region"].as_str(), region, "{agent}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_duckdb_that_would_skip_nulls_is_told_to_upgrade() {
     let node = TestNode::start().await;
     for (agent, is_refused) in [
