@@ -55,7 +55,7 @@ pub const SMALL_BODY_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of a request id that is accepted from a client, in bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Read buffer of one HTTP/1 connection, in bytes. It also limits the head of a request and one
-/// chunk of a body, but only roughly: hyper's buffer doubles, and may end up twice as large.
+/// chunk of a body.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of concurrent streams on one HTTP/2 connection.
 pub const HTTP2_STREAMS_MAX: u32 = 128;

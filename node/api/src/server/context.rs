@@ -19,12 +19,13 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tower_http::catch_panic::ResponseForPanic;
 
 use super::cors;
+use super::stream::head_too_large;
 use crate::access::{self, Access};
 use crate::body::{DeadlineBody, Pace, discard};
 use crate::caller::authenticator::RequestHead;
 use crate::caller::{Caller, Scope};
 use crate::ids::IdGenerator;
-use crate::limits::{REQUEST_ID_BYTES_MAX, SMALL_BODY_BYTES_MAX};
+use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, REQUEST_ID_BYTES_MAX, SMALL_BODY_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::{AppState, HttpProblem};
 
@@ -151,8 +152,15 @@ where
     if !is_ingest && access != Access::Public {
         app.auth.keyring.catch_up().await;
     }
-    let mut caller = authenticate(app, &request, access);
-    if is_ingest && caller.as_ref().is_err_and(|why| app.auth.keyring.may_be_outdated(why)) {
+    // hyper's buffer may grow past its limit, and a head that fits into it is then let through.
+    let sizes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+    let is_too_large = sizes.sum::<usize>() > CONNECTION_BUFFER_BYTES_MAX;
+    let mut caller =
+        if is_too_large { Err(head_too_large()) } else { authenticate(app, &request, access) };
+    if is_ingest
+        && !is_too_large
+        && caller.as_ref().is_err_and(|why| app.auth.keyring.may_be_outdated(why))
+    {
         app.auth.keyring.catch_up().await;
         caller = authenticate(app, &request, access);
     }
@@ -177,7 +185,7 @@ where
     if let Ok(value) = HeaderValue::from_str(&id.0) {
         response.headers_mut().insert(REQUEST_ID, value);
     }
-    if app.life.is_draining() && version < Version::HTTP_2 {
+    if (is_too_large || app.life.is_draining()) && version < Version::HTTP_2 {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
 

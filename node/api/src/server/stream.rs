@@ -116,12 +116,14 @@ fn refusal(head: &[u8]) -> Option<Problem> {
             "the URI is too long; send long queries with POST /v1/query",
         )
         .limit(u64::from(u16::MAX - 1)),
-        b"431" => {
-            Problem::new(ErrorCode::HeadTooLarge, "the request has too many or too long headers")
-                .limit(CONNECTION_BUFFER_BYTES_MAX as u64)
-        }
+        b"431" => head_too_large(),
         _ => return None,
     })
+}
+
+pub(super) fn head_too_large() -> Problem {
+    Problem::new(ErrorCode::HeadTooLarge, "the request has too many or too long headers")
+        .limit(CONNECTION_BUFFER_BYTES_MAX as u64)
 }
 
 impl AsyncRead for ClientStream {

@@ -240,7 +240,7 @@ async fn what_is_no_http_request_is_refused_with_a_problem_too() {
         ),
         (
             "a long header",
-            format!("GET / HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "a".repeat(600_000)),
+            format!("GET / HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "a".repeat(300_000)),
             "HTTP/1.1 431 Request Header Fields Too Large",
             "head_too_large",
         ),
