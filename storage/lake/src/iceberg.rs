@@ -133,6 +133,8 @@ struct Snapshot {
     time_ms: i64,
     /// Name of its manifest list.
     list: String,
+    /// Name of the last metadata file in which it was current. Earlier ones may have been deleted.
+    metadata_name: String,
     schema: Arc<Value>,
     description: Value,
 }
@@ -256,13 +258,22 @@ impl Table {
                 "summary": summary(parts, rows, data_files, all().map(|file| file.bytes).sum()),
             });
             let schema = self.columns.clone();
-            self.snapshots.push(Snapshot { id: version, time_ms, list, schema, description });
+            let metadata_name = String::new();
+            self.snapshots.push(Snapshot {
+                id: version,
+                time_ms,
+                list,
+                metadata_name,
+                schema,
+                description,
+            });
         } else if !has_expired {
             return None;
         }
         self.version = version;
-        let current = self.snapshots.last()?;
         let metadata_name = format!("metadata/v{version}.metadata.json");
+        self.snapshots.last_mut()?.metadata_name.clone_from(&metadata_name);
+        let current = self.snapshots.last()?;
         let manifests = self.manifests.iter().map(|manifest| manifest.name.clone());
         let needs = manifests.chain([current.list.clone(), metadata_name.clone()]).collect();
         let metadata = self.metadata(current);
@@ -363,6 +374,11 @@ impl Table {
                 "snapshot-id": snapshot["snapshot-id"], "timestamp-ms": snapshot["timestamp-ms"]
             })
         };
+        // DuckDB reads the metadata that was current when its transaction began.
+        let earlier = self.snapshots.iter().filter(|one| one.id != current.id).map(|one| {
+            let file = format!("{}/{}", self.location, one.metadata_name);
+            json!({"metadata-file": file, "timestamp-ms": one.time_ms})
+        });
         json!({
             "format-version": 2,
             // Derived from the location, so that it is the same for every publisher.
@@ -393,7 +409,7 @@ impl Table {
             "refs": {"main": {"snapshot-id": current.id, "type": "branch"}},
             "snapshots": snapshots,
             "snapshot-log": snapshots.iter().copied().map(log).collect::<Vec<Value>>(),
-            "metadata-log": [],
+            "metadata-log": earlier.collect::<Vec<Value>>(),
         })
     }
 }

@@ -323,6 +323,23 @@ async fn duckdb_and_python_read_what_the_node_answers_from_memory_and_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn duckdb_reads_the_version_that_was_current_when_its_transaction_began() {
+    let Some(program) = duckdb() else { return };
+    let clock = ForwardClock::new();
+    let machine = Machine { clock: clock.clone(), ..Machine::this_one() };
+    let node = TestNode::start_on(machine, |_| {}).await;
+    // DuckDB keeps the machine's time, so its transaction begins before the second version.
+    for (events, records, passed_ms) in [(0..10, "10", 0), (10..30, "30", 1_800_000)] {
+        assert_eq!(node.post_ndjson(lines(events)).await.status, 200);
+        clock.advance(passed_ms);
+        let table = node.get("/iceberg/v1/namespaces/default/tables/events").await.body;
+        let newest = table["metadata"]["snapshots"].as_array().and_then(|all| all.last());
+        assert_eq!(newest.expect("a snapshot")["summary"]["total-records"], records);
+    }
+    assert_eq!(ask(&program, &node, "SELECT count(*) FROM tm.default.events").await, json!([[10]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_audit_finds_a_table_that_lacks_something_and_has_it_written_anew() {
     let node = TestNode::start_with(crowded).await;
     send(&node, 0, 3_000).await;

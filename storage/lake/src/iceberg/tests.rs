@@ -201,6 +201,23 @@ fn a_quiet_table_lists_a_snapshot_for_an_hour_after_it_was_replaced() {
 }
 
 #[test]
+fn the_log_names_the_last_metadata_in_which_each_earlier_snapshot_was_current() {
+    let (mut table, own) = (table(), PropertyColumns::default());
+    let mut next = |file: &str, minute: i64| {
+        table.next(&[part(0, &[file])], &own, NOW_MS + minute * 60_000).expect("a new version")
+    };
+    assert_eq!(next("a", 0).metadata["metadata-log"], json!([]));
+    next("b", 1);
+    // This version only drops the first snapshot. The one before it is deleted two hours later.
+    let quiet = next("b", 70);
+    let entry = json!({
+        "metadata-file": format!("s3://bucket/default/rollups_1h/{}", quiet.metadata_name),
+        "timestamp-ms": quiet.metadata["last-updated-ms"],
+    });
+    assert_eq!(next("c", 300).metadata["metadata-log"], json!([entry]));
+}
+
+#[test]
 fn a_manifest_is_written_again_when_its_snapshot_expires() {
     let (mut table, own, mut written) = (table(), PropertyColumns::default(), Vec::new());
     for minute in 0..300 {
