@@ -115,8 +115,10 @@ class Fleet:
         with urllib.request.urlopen(f"http://127.0.0.1:{self.http[0]}/v1/cluster", timeout=5) as answer:
             cluster = json.load(answer)
         alive = sum(node["alive"] for node in cluster["nodes"])
+        # The lag is unknown for a moment after a change of leader.
+        is_near = lambda shard: shard["lag"] is not None and shard["lag"] <= lag_max
         return alive == len(self.processes) and all(
-            s["leader"] and s["lag"] <= lag_max and not s["joining"] and not s["leaving"] and len(s["replicas"]) == len(s["desired_replicas"]) for s in cluster["shards"]
+            s["leader"] and is_near(s) and not s["joining"] and not s["leaving"] and len(s["replicas"]) == len(s["desired_replicas"]) for s in cluster["shards"]
         )
 
     def wait_until_whole(self, lag_max=0):
@@ -302,7 +304,7 @@ def upgrade(binary, args):
         fleet.wait_until_whole()
         writers = Writers(fleet)
         try:
-            for n, build in [(0, binary), (0, old), (0, binary), (1, binary), (2, binary)]:
+            for n, build in [(0, binary), (0, old), *((n, binary) for n in range(args.nodes))]:
                 time.sleep(args.settle)
                 fleet.processes[n].terminate()
                 fleet.processes[n].wait(STOP_WITHIN_S)
@@ -319,7 +321,7 @@ def upgrade(binary, args):
             writers.stop()
         check_counts(fleet, writers)
 
-    with_fleet(old, 3, 3, by_and_by, args.set)
+    with_fleet(old, args.nodes, args.nodes, by_and_by, args.set)
 
 
 def rejoin(binary, args):
@@ -365,6 +367,7 @@ def main():
     parser.add_argument("binary", type=pathlib.Path, help="a release build")
     parser.add_argument("what", choices=["cost", "back", "rejoin", "restart", "upgrade"])
     parser.add_argument("--old", type=pathlib.Path, help="upgrade: the build to begin with")
+    parser.add_argument("--nodes", type=int, default=3, choices=[3, 5], help="upgrade: nodes, each with a copy of every shard")
     parser.add_argument("--stream", default="sparse", choices=["sparse", "dense"])
     parser.add_argument("--events", type=int, default=1_000_000)
     parser.add_argument("--batch", type=int, default=10_000)
