@@ -68,7 +68,7 @@ pub struct Report {
 /// entries in a restart truncates its log before it installs a snapshot, and openraft asserts that
 /// the truncated part holds no membership entry. Without debug assertions it continues, and the
 /// snapshot contains everything.
-const KNOWN: [&str; 1] = ["committed membership can not conflict with the leader"];
+const KNOWN: [&str; 1] = ["committed membership cannot conflict with the leader"];
 
 impl Report {
     /// The message for a failed seed.

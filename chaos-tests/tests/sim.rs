@@ -241,7 +241,7 @@ mod planted {
     type Case = (Bug, u64, fn(&mut Plan));
 
     /// `Bug::VoteNotAwaited` is missing, because only one seed in about two thousand shows it.
-    const CASES: [Case; 21] = [
+    const CASES: [Case; 19] = [
         (Bug::AckBeforeFsync, 60, power),
         (Bug::FailedSyncTriedAgain, 60, disks),
         (Bug::TruncationNotDurable, 60, partitions),
@@ -251,13 +251,11 @@ mod planted {
         (Bug::AnswersMissingFromSnapshot, 60, snapshots),
         (Bug::HashMapOrder, 20, as_drawn),
         (Bug::VoteNotPersisted, 60, votes),
-        (Bug::PurgeBeforeDurable, 60, installs),
         (Bug::MembershipMissingFromSnapshot, 60, members),
         (Bug::LocalClock, 20, as_drawn),
         (Bug::NoTermCheck, 60, partitions),
         (Bug::ReadWithoutBarrier, 60, partitions),
         (Bug::DeposedLeaderAcks, 20, partitions),
-        (Bug::LeadTakenBack, 60, set_back),
         (Bug::DoubtIgnored, 200, set_back),
         (Bug::DoubtIgnored, 200, lying),
         (Bug::ReadWithoutBarrier, 60, hanging),

@@ -26,8 +26,6 @@ pub enum Bug {
     VoteNotPersisted,
     /// A vote is answered before it is durable.
     VoteNotAwaited,
-    /// The log is purged before the snapshot that covers it is durable.
-    PurgeBeforeDurable,
     /// Snapshots leave out the members of the group.
     MembershipMissingFromSnapshot,
     /// Entries are applied using the time from the replica's own clock.
@@ -38,8 +36,6 @@ pub enum Bug {
     ReadWithoutBarrier,
     /// A deposed leader acknowledges an entry that was not committed.
     DeposedLeaderAcks,
-    /// A leader resumes leading after a restart, without an election.
-    LeadTakenBack,
     /// A replica that may have lost data still votes and stands for election.
     DoubtIgnored,
     /// The outcomes of an entry's parts are returned in the wrong order.

@@ -96,8 +96,8 @@ impl Cluster {
             return Err(Refusal::new(RefusalCode::Removed, detail));
         }
         match request.kind {
-            // A replica that waits for the log takes no messages, and openraft would queue them
-            // without a limit for as long as that lasts.
+            // A replica that waits for the log takes no messages, and openraft would queue tens
+            // of thousands of them.
             RpcKind::Vote | RpcKind::AppendEntries | RpcKind::InstallSnapshot
                 if let Some(obstacle) = self.local().log().obstacle() =>
             {
@@ -238,7 +238,10 @@ impl Cluster {
                     // leader is lost, and another campaign would disturb the election under way.
                     self.note_transfer(shard, TRANSFER_TIMEOUT);
                 }
-                raft.trigger().elect().await.map_err(|_| failed("this replica has stopped"))?;
+                raft.trigger()
+                    .elect(false)
+                    .await
+                    .map_err(|_| failed("this replica has stopped"))?;
                 messages::to_bytes(())
             }
             Ask::ReleaseLease { shard, term, target } => {

@@ -29,13 +29,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::Raft;
 use parking_lot::RwLock;
 use tallymesh_peer::{Lane, NodeId, PeerError, Peers, Refusal, RefusalCode, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_replica::raft::peers::{PeerNetworks, ReplicaChannel, ReplicaServer};
-use tallymesh_replica::raft::{Group, RaftReplica, ShardRaft};
+use tallymesh_replica::raft::{Group, Raft, RaftReplica};
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::{LocalShards, ReplicaContext};
 use tallymesh_storage::clock::Clock;
@@ -209,7 +208,7 @@ impl Cluster {
     }
 
     /// This node's replica of a shard, or of the metadata group.
-    fn raft_of(&self, group: ShardId) -> Option<Raft<ShardRaft>> {
+    fn raft_of(&self, group: ShardId) -> Option<Raft> {
         if group == META {
             self.meta().map(MetaGroup::raft)
         } else {

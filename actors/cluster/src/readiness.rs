@@ -37,8 +37,6 @@ impl Cluster {
             let shards = self.replicas().into_iter().map(|(_, replica)| replica.raft().clone());
             for raft in shards.chain(self.meta().map(|meta| meta.raft())) {
                 raft.runtime_config().heartbeat(!hangs);
-                // Ticks would pile up in a group that waits for the disk, which may take days.
-                raft.runtime_config().tick(!hangs);
             }
         }
     }

@@ -4,6 +4,7 @@
 mod catch_up;
 mod group;
 pub(crate) mod log;
+mod machine;
 pub mod peers;
 pub mod recovery;
 mod replica;
@@ -15,6 +16,8 @@ mod stop;
 use std::fmt;
 
 use bytes::Bytes;
+use openraft::type_config::alias;
+use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use serde::{Deserialize, Serialize};
 
 pub use catch_up::CatchUpLimits;
@@ -22,7 +25,11 @@ pub use group::{Group, has_quorum};
 pub use log::codec::{SnapshotPosition, first_log_id};
 pub use log::end::LogEnd;
 pub use log::store::{DurableIndex, LogStore};
-pub use replica::{Leadership, OpenReplica, RaftReplica, Transfer, config, lead_alone};
+pub use machine::{AnyMachine, Machine};
+pub use replica::{
+    Leadership, Network, OpenReplica, RaftReplica, Transfer, committed, config, lead_alone,
+    send_now,
+};
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
 pub use state_machine::{
@@ -36,24 +43,40 @@ pub use alone::Alone;
 pub use blocking::Blocking;
 pub use log::tombstone::{ClosedReplica, VoteThreshold};
 
-/// Type configuration for `openraft`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ShardRaft;
+openraft::declare_raft_types!(
+    /// Type configuration for `openraft`. A term has at most one leader, as in the Raft paper.
+    pub ShardRaft:
+        D = Command,
+        R = Committed,
+        Node = Peer,
+        LeaderId = LeaderId<u64, u64>,
+        Responder<T> = replica::responder::Callback<T>,
+        AsyncRuntime = ReplicaRuntime,
+);
 
-impl openraft::RaftTypeConfig for ShardRaft {
-    type D = Command;
-    type R = Committed;
-    type NodeId = u64;
-    type Node = Peer;
-    type Entry = openraft::Entry<Self>;
-    type SnapshotData = ShardSnapshot;
-    type AsyncRuntime = ReplicaRuntime;
-    type Responder = openraft::impls::OneshotResponder<Self>;
+pub type Raft = openraft::Raft<ShardRaft, AnyMachine>;
+pub type Metrics = openraft::RaftMetrics<ShardRaft>;
+pub type Vote = openraft::Vote<LeaderId<u64, u64>>;
+pub type LogId = openraft::LogId<CommittedLeaderId<u64>>;
+pub type Entry = alias::EntryOf<ShardRaft>;
+pub type Membership = alias::StoredMembershipOf<ShardRaft>;
+pub type Snapshot = alias::SnapshotOf<ShardRaft, ShardSnapshot>;
+pub type SnapshotMeta = alias::SnapshotMetaOf<ShardRaft>;
+
+/// The candidate of a vote that only records a term, because openraft has no vote without one. No
+/// member has this number, and it is never stored or sent.
+const NOBODY: u64 = u64::MAX;
+
+/// A vote in `term` that has not been won. Without a candidate, nobody gets this replica's vote in
+/// that term, but it follows whoever wins without it.
+pub(crate) fn vote_for(term: u64, candidate: Option<u64>) -> Vote {
+    Vote::new(term, candidate.unwrap_or(NOBODY))
 }
 
-pub type LogId = openraft::LogId<u64>;
-pub type Membership = openraft::StoredMembership<u64, Peer>;
-pub type RaftStorageError = openraft::StorageError<u64>;
+/// The inverse of [`vote_for`].
+fn candidate_of(vote: &Vote) -> Option<u64> {
+    Some(vote.leader_id.voted_for).filter(|candidate| *candidate != NOBODY)
+}
 
 /// An encoded command ([`tallymesh_protocol::command`]). Its debug output shows only its size,
 /// because log messages must never contain user data.

@@ -264,7 +264,7 @@ impl Faults {
         let replicas: Vec<_> = running.replicas.values().collect();
         if let Some(replica) = self.random.pick(&replicas) {
             self.world.note(format_args!("n{} stands for election", node.id));
-            let _ = scoped(node.id, replica.raft.raft().trigger().elect()).await;
+            let _ = scoped(node.id, replica.raft.raft().trigger().elect(false)).await;
         }
     }
 

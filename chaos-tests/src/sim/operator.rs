@@ -363,7 +363,7 @@ async fn members_of(world: &Arc<World>, fleet: &Arc<Fleet>, shard: ShardId) -> b
         let metrics = metrics.borrow();
         let members = &metrics.membership_config;
         let voters: Vec<BTreeSet<u64>> = members.membership().get_joint_config().clone();
-        let learners: BTreeSet<u64> = members.membership().learner_ids().collect();
+        let learners: BTreeSet<u64> = members.membership().non_write_voter_ids().collect();
         let applied = *members.log_id() <= metrics.last_applied;
         let matching = metrics.replication.clone().unwrap_or_default();
         (voters, learners, applied, metrics.last_log_index.unwrap_or(0), matching)

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::{Raft, RaftMetrics, ServerState};
+use openraft::ServerState;
 use tallymesh_peer::names::NodeName;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_replica::raft::{Group, Peer, RaftReplica, ShardRaft};
+use tallymesh_replica::raft::{Group, Metrics, Raft, RaftReplica};
 use tallymesh_replica::shard::Shard;
 use tokio::time::{Instant, timeout};
 
@@ -39,9 +39,6 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 const UNANSWERED_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time for the target to announce that it leads. After that the old leader may campaign again.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A leader can vote for the transfer target only after it has led for this long, because its own
-/// lease must have expired.
-const LEAD_TIME_MIN: Duration = Duration::from_millis(1_600);
 
 /// Keeps a shard from accepting new batches. Dropping it resumes the shard, even after a panic.
 struct PausedShard<'a>(&'a Shard);
@@ -76,22 +73,28 @@ enum Failure {
     NotElected,
 }
 
-type Metrics = RaftMetrics<u64, Peer>;
-
 /// One attempt to hand over a group that this node leads in `term`.
 struct Attempt<'a> {
     group: ShardId,
-    raft: &'a Raft<ShardRaft>,
+    raft: &'a Raft,
     term: u64,
     target: u64,
 }
 
-impl Attempt<'_> {
+impl<'a> Attempt<'a> {
+    /// `None` if this node does not lead the group.
+    fn new(group: ShardId, raft: &'a Raft, target: u64) -> Option<Self> {
+        let Group { leads, term, .. } = RaftReplica::group_of(raft);
+        leads.then_some(Self { group, raft, term, target })
+    }
+
     /// Returns the metrics for which the condition held. `None` if it did not in time.
-    async fn wait(&self, time: Duration, holds: impl Fn(&Metrics) -> bool) -> Option<Metrics> {
-        let mut metrics = self.raft.metrics();
-        let found = timeout(time, metrics.wait_for(holds)).await.ok()?.ok()?;
-        Some(found.clone())
+    async fn wait(
+        &self,
+        time: Duration,
+        holds: impl Fn(&Metrics) -> bool + Send,
+    ) -> Option<Metrics> {
+        self.raft.wait(Some(time)).metrics(holds, "a leadership transfer").await.ok()
     }
 
     /// Waits until the target has the log up to `index`.
@@ -122,7 +125,7 @@ impl Cluster {
         let Some(running) = self.local().shard(shard) else { return };
         let Some(replica) = self.replica(shard) else { return };
         let transfer = replica.begin_transfer().await;
-        let Some(attempt) = self.attempt(shard, replica.raft(), target).await else { return };
+        let Some(attempt) = Attempt::new(shard, replica.raft(), target) else { return };
         let outcome = async {
             // Writes continue during this first round, so a target that lags costs them nothing.
             attempt.catch_up(replica.group().last_log_index).await?;
@@ -171,7 +174,7 @@ impl Cluster {
     pub async fn transfer_metadata(&self, target: u64) {
         let Some(meta) = self.meta() else { return };
         let raft = meta.raft();
-        let Some(attempt) = self.attempt(META, &raft, target).await else { return };
+        let Some(attempt) = Attempt::new(META, &raft, target) else { return };
         let outcome = async {
             attempt.catch_up(RaftReplica::group_of(&raft).last_log_index).await?;
             // This log stays open, so the second round is for what was added during the first.
@@ -179,18 +182,6 @@ impl Cluster {
             self.elect_target(&attempt).await
         };
         attempt.report(outcome.await);
-    }
-
-    /// Waits until this node could vote for a successor. `None` if it does not lead the group.
-    async fn attempt<'a>(
-        &self,
-        group: ShardId,
-        raft: &'a Raft<ShardRaft>,
-        target: u64,
-    ) -> Option<Attempt<'a>> {
-        let Group { leads: true, term, .. } = RaftReplica::group_of(raft) else { return None };
-        tokio::time::sleep(LEAD_TIME_MIN.saturating_sub(self.led_for(group))).await;
-        Some(Attempt { group, raft, term, target })
     }
 
     /// Makes the target campaign, once: a second campaign could depose the new leader.

@@ -5,20 +5,19 @@ pub mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, InitializeError, RaftError};
-use openraft::network::RaftNetworkFactory;
-use openraft::{ChangeMembers, Raft, ServerState, SnapshotPolicy};
+use openraft::errors::decompose::DecomposeResult;
+use openraft::errors::{ClientWriteError, ForwardReason, InitializeError, RaftError};
+use openraft::{ChangeMembers, ServerState, SnapshotPolicy};
 use parking_lot::RwLock;
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::log_waits;
 use tallymesh_replica::raft::peers::{ReplicaChannel, Voter};
 use tallymesh_replica::raft::{
-    Alone, Blocking, DurableIndex, LogEnd, LogStore, Peer, RaftReplica, ShardRaft, StopReason,
-    config, lead_alone, recovery,
+    Alone, AnyMachine, Blocking, DurableIndex, LogEnd, LogStore, Network, Peer, Raft, RaftReplica,
+    StopReason, committed, config, lead_alone, recovery, send_now,
 };
 use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_storage::guards::TopFiles;
@@ -39,9 +38,6 @@ const SNAPSHOT_WARNING_BYTES: usize = MESSAGE_BYTES_MAX / 5 * 4;
 /// Number of entries between snapshots. It is small so that this group never keeps the shared log
 /// from being truncated.
 const SAVE_EVERY_ENTRIES: u64 = 16;
-/// Once proposals time out, a leader with this many undecided entries takes no more. Without a
-/// majority, every retry would add one to the shared log, and all would take effect much later.
-const UNDECIDED_ENTRIES_MAX: u64 = 64;
 /// How long to wait for this node to apply a command that another node committed as leader.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Timeout for proposals on a node without peers. It is generous, because such a node waits only
@@ -55,16 +51,12 @@ const _: () = assert!(tallymesh_protocol::limits::SHARDS_MAX < META.0 as usize);
 pub struct MetaGroup {
     me: u64,
     /// The Raft instance, which is replaced when the group is restarted.
-    raft: Arc<RwLock<Raft<ShardRaft>>>,
+    raft: Arc<RwLock<Raft>>,
     machine: MetaMachine,
     wal: Wal,
     durable: DurableIndex,
     /// The stop reason of the current run, shared by the log and the state machine.
     stop: Arc<RwLock<StopReason>>,
-    /// Whether this is a single node without peers, which is always the leader.
-    is_alone: bool,
-    /// Whether the proposal that ended last has timed out.
-    is_stalled: Arc<AtomicBool>,
     /// Held during shutdown and restart.
     restart_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -85,7 +77,7 @@ impl MetaGroup {
     pub async fn open(
         me: u64,
         storage: MetaStorage,
-        network: impl RaftNetworkFactory<ShardRaft> + Clone,
+        network: impl Network + Clone,
     ) -> Result<Self, String> {
         let MetaStorage { files, wal, blocking } = storage;
         let stop = StopReason::new(META);
@@ -94,7 +86,7 @@ impl MetaGroup {
             MetaMachine::open(files, blocking, stop.clone(), durable).map_err(|e| e.to_string())?;
         let purged = wal.state(META.0).ok().and_then(|log| log.purged);
         machine.check_reaches(purged.map(|(index, _)| index))?;
-        Self::start(me, false, machine, wal, durable_index, stop, network).await
+        Self::start(me, machine, wal, durable_index, stop, network).await
     }
 
     /// Opens the group of a node without peers. When this returns, the node leads and has applied
@@ -114,7 +106,7 @@ impl MetaGroup {
             MetaMachine::open(files, blocking, stop.clone(), durable).map_err(|e| e.to_string())?;
         let purged = wal.state(META.0).ok().and_then(|log| log.purged);
         machine.check_reaches(purged.map(|(index, _)| index))?;
-        let this = Self::start(number, true, machine, wal, durable_index, stop, Alone).await?;
+        let this = Self::start(number, machine, wal, durable_index, stop, Alone).await?;
         let opened = this.lead_alone(me, first_command).await;
         if opened.is_err() {
             this.shutdown().await;
@@ -124,18 +116,16 @@ impl MetaGroup {
 
     async fn start(
         me: u64,
-        is_alone: bool,
         machine: MetaMachine,
         wal: Wal,
         durable: DurableIndex,
         stop: StopReason,
-        network: impl RaftNetworkFactory<ShardRaft> + Clone,
+        network: impl Network + Clone,
     ) -> Result<Self, String> {
-        let log = || open_log(&wal, &durable, &stop, is_alone);
+        let log = || open_log(&wal, &durable, &stop);
         let raft = start_raft_or_skip_committed(me, log, &machine, &stop, network).await?;
         let (raft, stop) = (Arc::new(RwLock::new(raft)), Arc::new(RwLock::new(stop)));
-        let (is_stalled, restart_lock) = Default::default();
-        Ok(Self { me, raft, machine, wal, durable, stop, is_alone, is_stalled, restart_lock })
+        Ok(Self { me, raft, machine, wal, durable, stop, restart_lock: Arc::default() })
     }
 
     async fn lead_alone(
@@ -166,21 +156,12 @@ impl MetaGroup {
             .members
             .get(&self.me)
             .is_some_and(|known| NodeDescriptor::from(known) == me);
-        if self.is_behind() || (self.state().is_bootstrapped() && !knows_me) {
-            // A new entry makes openraft apply everything before it. A cluster that is not
-            // bootstrapped yet refuses this command, which does no harm.
+        if self.state().is_bootstrapped() && !knows_me {
             let written =
                 self.propose(MetaCommand::UpdateMember { member: me }, PROPOSE_TIMEOUT).await;
             drop(written.map_err(|e| e.to_string())?);
         }
         Ok(())
-    }
-
-    /// Whether the log has entries that are not applied yet; a new entry makes openraft apply them.
-    fn is_behind(&self) -> bool {
-        let metrics = self.raft().metrics();
-        let metrics = metrics.borrow();
-        metrics.last_applied.map(|id| id.index) < metrics.last_log_index
     }
 
     /// [`Self::propose`] for a node without peers.
@@ -191,7 +172,7 @@ impl MetaGroup {
         self.propose(command, PROPOSE_TIMEOUT).await.map_err(|e| e.to_string())?
     }
 
-    pub fn raft(&self) -> Raft<ShardRaft> {
+    pub fn raft(&self) -> Raft {
         self.raft.read().clone()
     }
 
@@ -246,10 +227,7 @@ impl MetaGroup {
     ///
     /// # Errors
     /// The log cannot be read.
-    pub async fn restart_if_ended(
-        &self,
-        network: impl RaftNetworkFactory<ShardRaft> + Clone,
-    ) -> Result<(), String> {
+    pub async fn restart_if_ended(&self, network: impl Network + Clone) -> Result<(), String> {
         let _guard = self.restart_lock.lock().await;
         if self.ended_by_itself().is_none() {
             return Ok(());
@@ -267,7 +245,7 @@ impl MetaGroup {
         &self,
         address: String,
         commands: Vec<MetaCommand>,
-        network: impl RaftNetworkFactory<ShardRaft> + Clone,
+        network: impl Network + Clone,
     ) -> Result<(), String> {
         let _guard = self.restart_lock.lock().await;
         let commands = commands.into_iter().map(|command| Ok(encode(command)?.0));
@@ -291,18 +269,15 @@ impl MetaGroup {
         read.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
     }
 
-    async fn restart(
-        &self,
-        network: impl RaftNetworkFactory<ShardRaft> + Clone,
-    ) -> Result<(), String> {
+    async fn restart(&self, network: impl Network + Clone) -> Result<(), String> {
         // Two instances must never write to the same log.
         self.shutdown().await;
         let stop = self.stop().next();
-        let log = || open_log(&self.wal, &self.durable, &stop, self.is_alone);
+        let log = || open_log(&self.wal, &self.durable, &stop);
         let begun = start_raft_or_skip_committed(
             self.me,
             log,
-            &self.machine.with_stop_reason(stop.clone()),
+            &self.machine.next_run(stop.clone()),
             &stop,
             network,
         )
@@ -417,30 +392,21 @@ impl MetaGroup {
             // Otherwise the command would take effect long after its sender has given up.
             return Err(ReplicatorError::Stopped(log_waits(obstacle)));
         }
-        let group = RaftReplica::group_of(&self.raft());
-        let undecided = group.last_log_index.saturating_sub(self.applied_index());
-        if group.leads
-            && self.is_stalled.load(Ordering::Relaxed)
-            && undecided >= UNDECIDED_ENTRIES_MAX
-        {
-            let why = format!("{undecided} earlier changes are still waiting for a majority");
-            return Err(ReplicatorError::Stopped(why));
-        }
         let command = match encode(command) {
             Ok(command) => command,
             Err(reason) => return Ok(Err(reason)),
         };
         let written = tokio::time::timeout(wait, self.raft().client_write(command)).await;
-        self.is_stalled.store(written.is_err(), Ordering::Relaxed);
-        match written.map_err(|_| ReplicatorError::NoQuorum)? {
-            Ok(written) => Ok(written.data.refusal.map_or(Ok(()), Err)),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
-                Err(ReplicatorError::NotLeader { leader: to.leader_id })
-            }
-            Err(error) => Err(ReplicatorError::Stopped(
-                self.stop_reason().unwrap_or_else(|| error.to_string()),
-            )),
+        let written = written.map_err(|_| ReplicatorError::NoQuorum)?.decompose();
+        let stopped = |error: RaftError<_>| self.stop_reason().unwrap_or_else(|| error.to_string());
+        let written = written.map_err(|error| ReplicatorError::Stopped(stopped(error)))?;
+        if let Err(ClientWriteError::ForwardToLeader(to)) = &written
+            && to.reason == ForwardReason::LeaseExpired
+        {
+            // The command is not logged, so retries do not pile up and take effect much later.
+            return Err(ReplicatorError::NoQuorum);
         }
+        Ok(committed(written)?.refusal.map_or(Ok(()), Err))
     }
 
     /// On the leader: takes one step towards a group of all current members, with the voters that
@@ -513,7 +479,7 @@ impl MetaGroup {
             metrics.last_applied > metrics.snapshot
         };
         if behind {
-            let _ = futures::FutureExt::now_or_never(self.raft().trigger().snapshot());
+            send_now(self.raft().trigger().snapshot());
         }
     }
 
@@ -531,15 +497,8 @@ impl MetaGroup {
     }
 }
 
-fn open_log(
-    wal: &Wal,
-    durable: &DurableIndex,
-    stop: &StopReason,
-    is_alone: bool,
-) -> Result<LogStore, String> {
-    let log = LogStore::open(wal.clone(), META, durable.clone(), stop.clone())
-        .map_err(|e| e.to_string())?;
-    Ok(if is_alone { log.alone() } else { log })
+fn open_log(wal: &Wal, durable: &DurableIndex, stop: &StopReason) -> Result<LogStore, String> {
+    LogStore::open(wal.clone(), META, durable.clone(), stop.clone()).map_err(|e| e.to_string())
 }
 
 /// Starts openraft on the log and the state. It first applies the entries that it knows to be
@@ -551,8 +510,8 @@ async fn start_raft_or_skip_committed(
     log: impl Fn() -> Result<LogStore, String>,
     machine: &MetaMachine,
     stop: &StopReason,
-    network: impl RaftNetworkFactory<ShardRaft> + Clone,
-) -> Result<Raft<ShardRaft>, String> {
+    network: impl Network + Clone,
+) -> Result<Raft, String> {
     match start_raft(me, log()?, machine, stop, network.clone()).await {
         Err(_) if stop.entry().is_some() => {
             start_raft(me, log()?.without_committed(), machine, stop, network).await
@@ -566,16 +525,13 @@ async fn start_raft(
     log: LogStore,
     machine: &MetaMachine,
     stop: &StopReason,
-    network: impl RaftNetworkFactory<ShardRaft>,
-) -> Result<Raft<ShardRaft>, String> {
+    network: impl Network,
+) -> Result<Raft, String> {
     let config = openraft::Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SAVE_EVERY_ENTRIES),
         ..config("metadata", 0)
     };
     let config = config.validate().map_err(|e| e.to_string())?;
-    let raft = Raft::new(me, Arc::new(config), network, log, machine.clone()).await;
-    let raft = raft.map_err(|e| stop.get().unwrap_or_else(|| e.to_string()))?;
-    // The failure detector decides when to campaign, as for every group.
-    raft.runtime_config().elect(false);
-    Ok(raft)
+    let raft = Raft::new(me, Arc::new(config), network, log, AnyMachine::new(machine.clone()));
+    raft.await.map_err(|e| stop.get().unwrap_or_else(|| e.to_string()))
 }

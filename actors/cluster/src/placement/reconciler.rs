@@ -95,9 +95,7 @@ async fn open_orphaned(cluster: &Cluster, state: &MetaState, orphaned: &mut Orph
     }
 }
 
-/// Closes replicas that have stopped without a fault on disk, so that they are reopened. In rare
-/// cases (one in 1 000 simulated seeds) openraft mistakes the closing of one of its own channels
-/// for a storage error.
+/// Closes replicas that have stopped without a fault on disk, so that they are reopened.
 async fn close_failed(cluster: &Cluster, reopened: &mut BTreeMap<ShardId, Duration>) {
     for (shard, replica) in cluster.replicas() {
         let Some(why) = replica.ended_by_itself() else { continue };

@@ -1,10 +1,8 @@
 //! Opens replicas from their files and the log.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tallymesh_protocol::command::encode_tick;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::ENTRY_FILES_BYTES_MAX;
 use tallymesh_storage::StorageError;
@@ -112,11 +110,6 @@ impl LocalShards {
             let (log, state) = (open.log.clone(), open.state.clone());
             let raft = Arc::new(RaftReplica::open(open).await.map_err(|e| e.to_string())?);
             let parts = self.parts(id, raft.clone(), shared, snapshots, &stop);
-            catch_up(&parts).await?;
-            if raft.group().voters != BTreeSet::from([member]) {
-                // The group has other members, so nothing can be committed without them.
-                return Ok(parts);
-            }
             let replica = SingleNodeReplica::take_over(
                 &raft,
                 member,
@@ -283,16 +276,4 @@ pub(super) fn last_entry_of(
     manifest: &[u8],
 ) -> Result<Option<LogId>, StorageError> {
     Ok(SnapshotPosition::decode(&ShardState::log_meta_of(files, manifest)?)?.last_log_id)
-}
-
-/// Raft only applies entries of earlier terms after one of the current term is committed. This
-/// proposes one, so that the state is complete before it is used. It does not advance log time,
-/// because the wall clock has yet to be compared with that.
-async fn catch_up(shard: &ShardParts) -> Result<(), String> {
-    let status = shard.replica.status();
-    if status.applied_index < status.last_log_index {
-        let log_time_ms = shard.state.read().state.log_time_ms().max(0);
-        shard.replica.propose(encode_tick(log_time_ms)).await.map_err(|e| e.to_string())?;
-    }
-    Ok(())
 }

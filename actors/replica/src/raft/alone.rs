@@ -1,27 +1,22 @@
 //! The network of a Raft group that has only one member.
 
 use std::future::Future;
-use std::io;
 
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, Snapshot, Vote};
 
-use crate::raft::{Peer, ShardRaft};
+use crate::raft::{Peer, ShardRaft, ShardSnapshot, Snapshot, Vote};
 
 /// A network that reports every peer as unreachable. The group has no peers, so openraft has nobody
 /// to call.
 #[derive(Clone, Copy, Debug)]
 pub struct Alone;
 
-fn unreachable() -> Unreachable {
-    Unreachable::new(&io::Error::new(
-        io::ErrorKind::NotConnected,
-        "this node has no connection to peers",
-    ))
+fn unreachable() -> Unreachable<ShardRaft> {
+    Unreachable::from_string("this node has no connection to peers")
 }
 
 impl RaftNetworkFactory<ShardRaft> for Alone {
@@ -32,30 +27,32 @@ impl RaftNetworkFactory<ShardRaft> for Alone {
     }
 }
 
-impl RaftNetwork<ShardRaft> for Alone {
+impl RaftNetworkV2<ShardRaft> for Alone {
+    type SnapshotData = ShardSnapshot;
+
     async fn append_entries(
         &mut self,
         _rpc: AppendEntriesRequest<ShardRaft>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, Peer, RaftError<u64>>> {
+    ) -> Result<AppendResult<ShardRaft>, RPCError<ShardRaft>> {
         Err(unreachable().into())
     }
 
     async fn vote(
         &mut self,
-        _rpc: VoteRequest<u64>,
+        _rpc: VoteRequest<ShardRaft>,
         _option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RPCError<u64, Peer, RaftError<u64>>> {
+    ) -> Result<VoteResponse<ShardRaft>, RPCError<ShardRaft>> {
         Err(unreachable().into())
     }
 
     async fn full_snapshot(
         &mut self,
-        _vote: Vote<u64>,
-        _snapshot: Snapshot<ShardRaft>,
-        _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _vote: Vote,
+        _snapshot: Snapshot,
+        _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<ShardRaft, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<ShardRaft>, StreamingError<ShardRaft>> {
         Err(unreachable().into())
     }
 }

@@ -8,15 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::Raft;
 use tallymesh_peer::names::NodeName;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::log::end::LogEnd;
-use super::peers::SentSnapshots;
+use super::peers::{PurgePoint, SentSnapshots};
 use super::state_machine::Snapshots;
-use super::{ReplicaRuntime, ShardRaft};
+use super::{Raft, ReplicaRuntime};
 
 /// Number of entries that every replica keeps after a snapshot, in case it becomes the leader of a
 /// follower that is slightly behind. An idle one gives them up when they hold back the shared log.
@@ -100,10 +99,11 @@ impl Lagging {
 
 /// Purges the log of one replica. openraft must be configured not to.
 pub(super) struct Purger {
-    pub raft: Raft<ShardRaft>,
+    pub raft: Raft,
     pub log: LogEnd,
     pub snapshots: Arc<Snapshots>,
     pub sent: SentSnapshots,
+    pub point: PurgePoint,
     pub limits: CatchUpLimits,
 }
 
@@ -123,7 +123,7 @@ impl Purging {
     }
 
     /// Ends the task, and purges what it has kept: a closed replica has no followers.
-    pub async fn finish(self, raft: &Raft<ShardRaft>, snapshots: &Snapshots) {
+    pub async fn finish(self, raft: &Raft, snapshots: &Snapshots) {
         drop(self);
         let snapshot = raft.metrics().borrow().snapshot;
         if let Some(target) = purge_target(snapshot.map(|id| id.index), snapshots)
@@ -160,6 +160,7 @@ impl Purger {
             if self.raft.trigger().purge_log(upto).await.is_err() {
                 return;
             }
+            self.point.advance(upto);
             let _ = tokio::time::timeout(CHECK_INTERVAL, self.snapshots.purge_due()).await;
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::{RaftMetrics, ServerState};
+use openraft::ServerState;
 
-use super::Peer;
+use super::Metrics;
 
 /// Membership and progress of a group, as one replica sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Group {
 }
 
 impl Group {
-    pub(super) fn of(metrics: &RaftMetrics<u64, Peer>) -> Self {
+    pub(super) fn of(metrics: &Metrics) -> Self {
         let (stored, applied) = (&metrics.membership_config, metrics.last_applied);
         let (membership, term) = (stored.membership(), metrics.current_term);
         let leads = metrics.state == ServerState::Leader && metrics.running_state.is_ok();
@@ -39,7 +39,7 @@ impl Group {
             term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             joint: match membership.get_joint_config().as_slice() {
                 [old, new] => Some([old.clone(), new.clone()]),
                 _ => None,
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_changes_no_members_before_it_has_committed_an_entry() {
-        let mut metrics = RaftMetrics::new_initial(1);
+        let mut metrics = Metrics::new_initial(1);
         metrics.membership_config = Membership::new(Some(log_id(1, 5)), Default::default()).into();
         (metrics.current_term, metrics.last_applied) = (2, Some(log_id(1, 5)));
         assert!(Group::of(&metrics).is_membership_committed);

@@ -3,15 +3,15 @@
 //!
 //! - Heartbeats and votes use the urgent lane, entries the normal one. The log store limits how
 //!   many bytes of entries are in one message.
-//! - openraft gives up on an append after the heartbeat interval and sends it again. If the first
-//!   one is still in flight, it is not sent twice: the second attempt waits for the same answer. In
-//!   the meantime, heartbeats on the urgent lane keep the follower from starting an election.
+//! - A follower has one append under way at a time. In the meantime, heartbeats keep it from
+//!   starting an election.
 //! - For a snapshot, only its manifest is sent. The receiver fetches the files that it lacks
 //!   ([`SnapshotFetch`]), and then installs the snapshot. The files come from this node, which
 //!   therefore sees the progress. If the receiver fetches nothing for `SNAPSHOT_STALL_MAX` and
 //!   does not answer either, the manifest is sent again.
 
 mod message;
+mod purge_point;
 mod sent_snapshots;
 mod server;
 #[cfg(test)]
@@ -26,16 +26,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::{BoxFuture, Shared};
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use futures::future::BoxFuture;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, Snapshot, Vote};
 use parking_lot::Mutex;
 use tallymesh_peer::limits::{BULK_STALL_MAX, MESSAGE_BYTES_MAX};
 use tallymesh_peer::names::NodeName;
@@ -43,15 +39,19 @@ use tallymesh_peer::{Lane, PeerError, Peers, RefusalCode, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
 use tokio::time::Instant;
 
+pub(super) use purge_point::PurgePoint;
 pub use sent_snapshots::{SentSnapshot, SentSnapshots};
 pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
 pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, Voter};
 
-use super::{Group, LogId, Peer, ShardRaft};
+use super::{Group, Peer, ShardRaft, ShardSnapshot, Snapshot, Vote};
 pub use message::VoterStatus;
 
 /// Time limit for an append. After that its memory is released.
 const APPEND_TIME_MAX: Duration = Duration::from_secs(15);
+/// Time limit for a heartbeat. A leader takes no writes unless a majority has answered lately, so a
+/// late answer is worth waiting for, although it delays the next heartbeat.
+const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time limit for fetching and installing a snapshot while there is progress.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Time without progress after which a snapshot is announced again, because the receiver may hang
@@ -167,16 +167,21 @@ pub struct PeerNetworks {
     behind: Behind,
     gave_damaged: GaveDamaged,
     sent: SentSnapshots,
+    purge_point: PurgePoint,
 }
 
 impl PeerNetworks {
     pub fn new(channel: Arc<dyn ReplicaChannel>, shard: ShardId) -> Self {
-        let (behind, gave_damaged, sent) = Default::default();
-        Self { channel, shard, behind, gave_damaged, sent }
+        let (behind, gave_damaged, sent, purge_point) = Default::default();
+        Self { channel, shard, behind, gave_damaged, sent, purge_point }
     }
 
     pub(super) fn sent_snapshots(&self) -> SentSnapshots {
         self.sent.clone()
+    }
+
+    pub(super) fn purge_point(&self) -> PurgePoint {
+        self.purge_point.clone()
     }
 
     /// Returns the record of rejections for a short log. It is shared with all connections, which
@@ -196,23 +201,9 @@ impl RaftNetworkFactory<ShardRaft> for PeerNetworks {
     type Network = PeerNetwork;
 
     async fn new_client(&mut self, target: u64, _node: &Peer) -> Self::Network {
-        let Self { channel, shard, behind, gave_damaged, sent } = self.clone();
-        PeerNetwork { channel, shard, behind, gave_damaged, sent, target, in_flight: None }
+        let Self { channel, shard, behind, gave_damaged, sent, purge_point } = self.clone();
+        PeerNetwork { channel, shard, behind, gave_damaged, sent, purge_point, target }
     }
-}
-
-/// Identifies an append, to recognise a repeated one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct AppendKey {
-    vote: Vote<u64>,
-    prev: Option<LogId>,
-    last: Option<LogId>,
-}
-
-struct InFlight {
-    key: AppendKey,
-    /// The pending answer. It is shared, so that several attempts can wait for it.
-    answer: Shared<BoxFuture<'static, Result<Bytes, PeerError>>>,
 }
 
 /// The connection from a leader or candidate to one other replica.
@@ -222,11 +213,11 @@ pub struct PeerNetwork {
     behind: Behind,
     gave_damaged: GaveDamaged,
     sent: SentSnapshots,
+    purge_point: PurgePoint,
     target: u64,
-    in_flight: Option<InFlight>,
 }
 
-type CallError = RPCError<u64, Peer, RaftError<u64>>;
+type CallError = RPCError<ShardRaft>;
 
 impl PeerNetwork {
     fn call(
@@ -251,22 +242,6 @@ impl PeerNetwork {
             tokio::time::sleep(SNAPSHOT_LOOK_INTERVAL).await;
         }
     }
-
-    /// Sends an append without entries, which only says that the leader is alive.
-    fn heartbeat(
-        &self,
-        vote: Vote<u64>,
-        wait: Duration,
-    ) -> Result<BoxFuture<'static, Result<Bytes, PeerError>>, CallError> {
-        let heartbeat = AppendEntriesRequest {
-            vote,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let body = message::encode_append(heartbeat).map_err(codec_error)?;
-        Ok(self.call(RpcKind::AppendEntries, Lane::Urgent, body, wait))
-    }
 }
 
 fn codec_error(error: impl std::error::Error + 'static) -> CallError {
@@ -285,66 +260,36 @@ fn call_error(error: &PeerError) -> CallError {
     }
 }
 
-impl RaftNetwork<ShardRaft> for PeerNetwork {
+impl RaftNetworkV2<ShardRaft> for PeerNetwork {
+    type SnapshotData = ShardSnapshot;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<ShardRaft>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let Some(last) = rpc.entries.last() else {
-            let body = message::encode_append(rpc).map_err(codec_error)?;
-            let answer = self
-                .call(RpcKind::AppendEntries, Lane::Urgent, body, option.hard_ttl())
-                .await
-                .map_err(|e| call_error(&e))?;
-            return message::decode_append_answer(&answer).map_err(codec_error);
-        };
-        let key = AppendKey { vote: rpc.vote, prev: rpc.prev_log_id, last: Some(last.log_id) };
-        let heartbeat = if self.in_flight.as_ref().is_some_and(|in_flight| in_flight.key == key) {
-            Some(self.heartbeat(rpc.vote, option.hard_ttl())?)
-        } else {
-            // Cancels the previous append.
-            self.in_flight = None;
-            let body = message::encode_append(rpc).map_err(codec_error)?;
-            let answer =
-                self.call(RpcKind::AppendEntries, Lane::Normal, body, APPEND_TIME_MAX).shared();
-            self.in_flight = Some(InFlight { key, answer });
-            None
-        };
-        let Some(in_flight) = &mut self.in_flight else {
-            return Err(unreachable("no append is in flight"));
-        };
-        let answer = match heartbeat {
-            None => (&mut in_flight.answer).await,
-            Some(heartbeat) => {
-                let heartbeat = async {
-                    // The answer to a heartbeat only ends the wait if it reports a higher vote. If
-                    // a heartbeat is lost, the next one replaces it.
-                    match heartbeat
-                        .await
-                        .ok()
-                        .and_then(|answer| message::decode_append_answer(&answer).ok())
-                    {
-                        Some(higher @ AppendEntriesResponse::HigherVote(_)) => higher,
-                        _ => futures::future::pending().await,
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    answer = &mut in_flight.answer => answer,
-                    higher = heartbeat => return Ok(higher),
+        _option: RPCOption,
+    ) -> Result<AppendResult<ShardRaft>, CallError> {
+        let (prev, last, is_empty) = (rpc.prev_log_id, rpc.last_log_id(), rpc.entries.is_empty());
+        let body = message::encode_append(rpc).map_err(codec_error)?;
+        let send = |lane, wait| self.call(RpcKind::AppendEntries, lane, body, wait);
+        let answer = match last.filter(|_| !is_empty) {
+            None => send(Lane::Urgent, HEARTBEAT_TIME_MAX).await,
+            Some(last) => tokio::select! {
+                biased;
+                () = self.purge_point.passes(last.index) => {
+                    return Err(Unreachable::from_string("its next entries are to be purged").into());
                 }
-            }
+                answer = async { send(Lane::Normal, APPEND_TIME_MAX).await } => answer,
+            },
         };
-        self.in_flight = None;
-        message::decode_append_answer(&answer.map_err(|e| call_error(&e))?).map_err(codec_error)
+        let answer = answer.map_err(|e| call_error(&e))?;
+        message::decode_append_answer(&answer, prev, last).map_err(codec_error)
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        rpc: VoteRequest<ShardRaft>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, CallError> {
+    ) -> Result<VoteResponse<ShardRaft>, CallError> {
         let body = message::encode_vote(&rpc).map_err(codec_error)?;
         let answer = self
             .call(RpcKind::Vote, Lane::Urgent, body, option.hard_ttl())
@@ -357,11 +302,11 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote<u64>,
-        snapshot: Snapshot<ShardRaft>,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<ShardRaft, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<ShardRaft>, StreamingError<ShardRaft>> {
         let body = message::encode_snapshot(vote, &snapshot)
             .map_err(|e| StreamingError::from(NetworkError::new(&e)))?;
         if body.len() > MESSAGE_BYTES_MAX {
@@ -404,11 +349,7 @@ impl RaftNetwork<ShardRaft> for PeerNetwork {
         message::decode_snapshot_answer(&answer).map_err(|e| NetworkError::new(&e).into())
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_WAIT))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(UNREACHABLE_WAIT)))
     }
-}
-
-fn unreachable(what: &str) -> CallError {
-    Unreachable::new(&io::Error::new(io::ErrorKind::NotConnected, what.to_owned())).into()
 }

@@ -6,10 +6,10 @@
 //! only voter, in a term far above any that the lost replicas can have reached. Then it elects
 //! itself, which commits everything in its log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use openraft::{Entry, EntryPayload, Vote};
+use openraft::EntryPayload;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::Wal;
@@ -18,7 +18,7 @@ use super::log::codec;
 use super::log::codec::ReplicaTombstone;
 use super::log::end::LogEnd;
 use super::log::tombstone::synced;
-use super::{Command, Peer};
+use super::{Command, Entry, Peer, Vote};
 
 /// Number of terms skipped beyond the newest known one, because the lost replicas may have held
 /// elections since.
@@ -65,7 +65,7 @@ pub async fn make_only_voter(
     // vote.
     let vote = codec::encode_vote(&Vote::new(term, me))?;
     synced(|done| wal.vote(group.0, vote, done)).await?;
-    let alone = openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
+    let alone = openraft::Membership::from(BTreeMap::from([(me, peer)]));
     let mut payloads =
         Vec::from_iter(commands.into_iter().map(|command| EntryPayload::Normal(Command(command))));
     payloads.insert(payloads.len().saturating_sub(1), EntryPayload::Membership(alone));

@@ -1,6 +1,7 @@
 //! A replica of a shard, on openraft.
 
 mod read_barriers;
+pub(super) mod responder;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -11,9 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, InitializeError, RaftError};
-use openraft::network::RaftNetworkFactory;
-use openraft::{ChangeMembers, Raft, ServerState, SnapshotPolicy, Vote};
+use openraft::errors::{ClientWriteError, InitializeError, LinearizableReadError, RaftError};
+use openraft::network::NetSnapshot;
+use openraft::raft::ClientWriteResult;
+use openraft::{
+    ChangeMembers, Instant as _, LinearizerOption, RaftNetworkFactory, ReadPolicy, ServerState,
+    SnapshotPolicy,
+};
 use parking_lot::Mutex;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
@@ -24,21 +29,27 @@ use super::log::end::LogEnd;
 use super::log::tombstone::VoteThreshold;
 use super::peers::voter::record_vote;
 use super::peers::{PeerNetworks, ReplicaChannel, Voter};
-use super::runtime::oneshot::SenderDropped;
 use super::state_machine::Snapshots;
-use super::{Command, Group, LogStore, Peer, ShardRaft, SharedState, StateMachine, StopReason};
-use crate::replicator::{Done, ReplicaStatus, Replicator, ReplicatorError};
+use super::stop::ENDED;
+use super::{
+    AnyMachine, Command, Group, LogStore, Metrics, Peer, Raft, ShardRaft, ShardSnapshot,
+    SharedState, StateMachine, StopReason, Vote,
+};
+use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorError};
 use read_barriers::ReadBarriers;
+use responder::Callback;
 pub use transfer::Transfer;
 use transfer::Transfers;
 
-/// Interval of heartbeats to followers, in milliseconds. openraft's election timer ticks at 1.5
-/// times this.
+/// Interval of heartbeats to followers, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
 const ELECTION_MIN_MS: u64 = 1_000;
 const ELECTION_MAX_MS: u64 = 1_500;
 /// Maximum number of entries in one replication message. The log store limits their size in bytes.
 const PAYLOAD_ENTRIES_MAX: u64 = 64;
+/// Time for a majority to confirm the leader before a read: a heartbeat that is under way, and the
+/// next one.
+const READ_CONFIRMATION_WAIT: Duration = Duration::from_millis(2 * HEARTBEAT_MS);
 /// Time limit for a single replica to become the leader after it is opened.
 const LEADER_WAIT: Duration = Duration::from_secs(30);
 
@@ -55,8 +66,27 @@ pub fn config(name: &str, kept: u64) -> openraft::Config {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: kept,
         purge_batch_size: 1,
+        // The cluster's failure detector decides when to start an election.
+        enable_elect: false,
+        // Otherwise an entry would only be sent when the next one has been synced, too.
+        broadcast_submitted_on_append: Some(true),
+        // A disk may lose what it had confirmed. So a follower may come back with a shorter log, and
+        // a restarted leader has to ask the others before it campaigns (`peers::voter`).
+        allow_log_reversion: Some(true),
+        enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }
+}
+
+/// Makes the connections of a replica.
+pub trait Network:
+    RaftNetworkFactory<ShardRaft, Network: NetSnapshot<ShardRaft, SnapshotData = ShardSnapshot>>
+{
+}
+
+impl<N> Network for N where
+    N: RaftNetworkFactory<ShardRaft, Network: NetSnapshot<ShardRaft, SnapshotData = ShardSnapshot>>
+{
 }
 
 /// Parameters for opening a replica.
@@ -78,7 +108,7 @@ pub struct Leadership {
 
 pub struct RaftReplica {
     node: u64,
-    raft: Raft<ShardRaft>,
+    raft: Raft,
     shared: SharedState,
     snapshots: Arc<Snapshots>,
     stop: StopReason,
@@ -86,7 +116,6 @@ pub struct RaftReplica {
     /// Last index of the log when the replica was opened. All entries acknowledged before then are
     /// at or below this index.
     recovered_index: u64,
-    resumed: Resumed,
     end: LogEnd,
     vote_threshold: Option<VoteThreshold>,
     /// The commit index that the leader last reported. A lagging replica has not applied all
@@ -95,19 +124,6 @@ pub struct RaftReplica {
     /// `None` if openraft purges the log by itself.
     pub(super) purging: Mutex<Option<Purging>>,
     transfers: Transfers,
-}
-
-/// The term and the last log index of a single node that resumed its leadership after a restart. In
-/// that case openraft only counts the entries in the snapshot as committed, so a read would miss
-/// acknowledged entries. The recovered log has all of them, so reads wait for its last index.
-#[derive(Clone, Copy, Debug, Default)]
-struct Resumed(Option<(u64, u64)>);
-
-impl Resumed {
-    /// The log index that a read in this term has to wait for.
-    fn min_index(self, term: u64) -> u64 {
-        self.0.filter(|(resumed, _)| term <= *resumed).map_or(0, |(_, last)| last)
-    }
 }
 
 impl RaftReplica {
@@ -130,7 +146,7 @@ impl RaftReplica {
     /// Why the replica stopped.
     pub fn open(open: OpenReplica) -> BoxFuture<'static, Result<Self, ReplicatorError>> {
         Box::pin(async move {
-            let replica = Self::join(OpenReplica { log: open.log.alone(), ..open }, Alone).await?;
+            let replica = Self::join(open, Alone).await?;
             lead_alone(&replica.raft, replica.node, &replica.stop).await?;
             Ok(replica)
         })
@@ -141,15 +157,12 @@ impl RaftReplica {
     ///
     /// # Errors
     /// Why the replica stopped.
-    pub async fn join<N: RaftNetworkFactory<ShardRaft>>(
-        open: OpenReplica,
-        network: N,
-    ) -> Result<Self, ReplicatorError> {
+    pub async fn join<N: Network>(open: OpenReplica, network: N) -> Result<Self, ReplicatorError> {
         Self::open_with(open, network, 0).await
     }
 
     /// Like [`Self::join`], for a cluster: entries that followers lack remain in the log after a
-    /// snapshot, within `limits`, and openraft starts no elections by itself.
+    /// snapshot, within `limits`.
     ///
     /// # Errors
     /// Why the replica stopped.
@@ -159,18 +172,17 @@ impl RaftReplica {
         limits: CatchUpLimits,
     ) -> BoxFuture<'static, Result<Self, ReplicatorError>> {
         Box::pin(async move {
-            let sent = networks.sent_snapshots();
+            let (sent, point) = (networks.sent_snapshots(), networks.purge_point());
             let replica = Self::open_with(open, networks, u64::MAX).await?;
             let (raft, log) = (replica.raft.clone(), replica.end.clone());
-            let purger = Purger { raft, log, snapshots: replica.snapshots.clone(), sent, limits };
+            let purger =
+                Purger { raft, log, snapshots: replica.snapshots.clone(), sent, point, limits };
             *replica.purging.lock() = Some(purger.spawn());
-            // The cluster's failure detector decides when to start an election.
-            replica.raft.runtime_config().elect(false);
             Ok(replica)
         })
     }
 
-    async fn open_with<N: RaftNetworkFactory<ShardRaft>>(
+    async fn open_with<N: Network>(
         open: OpenReplica,
         network: N,
         kept: u64,
@@ -182,9 +194,7 @@ impl RaftReplica {
         let (shared, snapshots, vote_threshold) =
             (state.shared(), state.snapshots(), log.vote_threshold());
         let (end, recovered_index) = (log.end(), log.last_index());
-        let resumed =
-            Resumed(log.resumed_term(node).map_err(|e| ReplicatorError::Stopped(e.to_string()))?);
-        let raft = Raft::new(node, Arc::new(config), network, log, state)
+        let raft = Raft::new(node, Arc::new(config), network, log, AnyMachine::new(state))
             .await
             .map_err(|e| fatal(&stop, &e))?;
         let (barriers, leader_commit) = (ReadBarriers::default(), Arc::default());
@@ -196,7 +206,6 @@ impl RaftReplica {
             stop,
             barriers,
             recovered_index,
-            resumed,
             end,
             vote_threshold,
             leader_commit,
@@ -205,7 +214,7 @@ impl RaftReplica {
         })
     }
 
-    pub fn raft(&self) -> &Raft<ShardRaft> {
+    pub fn raft(&self) -> &Raft {
         &self.raft
     }
 
@@ -232,7 +241,7 @@ impl RaftReplica {
     }
 
     /// Like [`Self::group`], for the metadata group.
-    pub fn group_of(raft: &Raft<ShardRaft>) -> Group {
+    pub fn group_of(raft: &Raft) -> Group {
         Group::of(&raft.metrics().borrow())
     }
 
@@ -253,17 +262,13 @@ impl RaftReplica {
         change: ChangeMembers<u64, Peer>,
         retain: bool,
     ) -> Result<(), String> {
-        let changed = self.transfers.if_open(|| self.raft.change_membership(change, retain));
-        changed
-            .ok_or("its leadership is being transferred")?
-            .await
-            .map(drop)
-            .map_err(|e| e.to_string())
+        drop(self.transfers.keep_log_open().ok_or("its leadership is being transferred")?);
+        self.raft.change_membership(change, retain).await.map(drop).map_err(|e| e.to_string())
     }
 
     /// Whether a leader sent entries or a heartbeat within the last `age`. Asks openraft's core, so
     /// it should not be called often.
-    pub async fn hears_leader(raft: &Raft<ShardRaft>, age: Duration) -> bool {
+    pub async fn hears_leader(raft: &Raft, age: Duration) -> bool {
         let heard = raft
             .with_raft_state(|state| {
                 state.vote_ref().is_committed().then(|| state.vote_last_modified()).flatten()
@@ -290,7 +295,7 @@ impl RaftReplica {
             return;
         }
         // An error means that the group has ended.
-        let _ = self.raft.trigger().elect().await;
+        let _ = self.raft.trigger().elect(false).await;
     }
 
     /// Ends the lease of the leader of `term`, so that `target` can take over before the lease
@@ -301,7 +306,7 @@ impl RaftReplica {
     }
 
     /// Like [`Self::release_lease`], for the metadata group.
-    pub async fn release_lease_in(raft: &Raft<ShardRaft>, term: u64, target: u64) -> bool {
+    pub async fn release_lease_in(raft: &Raft, term: u64, target: u64) -> bool {
         record_vote(raft, Vote::new(term + 1, target)).await
     }
 
@@ -309,26 +314,20 @@ impl RaftReplica {
     /// was acknowledged before the call. This replica has applied it when the call returns. The
     /// metrics may still show less, because openraft publishes them after it answers proposals.
     pub fn read_index(&self) -> BoxFuture<'static, Result<u64, ReplicatorError>> {
-        let (raft, stop, resumed) = (self.raft.clone(), self.stop.clone(), self.resumed);
+        let (raft, stop) = (self.raft.clone(), self.stop.clone());
         let round = move || {
             async move {
-                match raft.ensure_linearizable().await {
+                let option = LinearizerOption::from(ReadPolicy::ReadIndex)
+                    .with_wait_timeout(READ_CONFIRMATION_WAIT);
+                match raft.get_read_linearizer(option).await {
                     Ok(read) => {
-                        let (term, read) = read.map_or((0, 0), |id| (id.leader_id.term, id.index));
-                        let min_index = resumed.min_index(term);
-                        if min_index <= read {
-                            return Ok(read);
-                        }
-                        let applied = raft
-                            .wait(None)
-                            .applied_index_at_least(Some(min_index), "what was there before")
-                            .await;
-                        applied.map(|_| min_index).map_err(|_| ended(&stop))
+                        let index = read.read_log_id().log_id().index;
+                        read.await_ready(&raft).await.map(|_| index).map_err(|e| fatal(&stop, &e))
                     }
-                    Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => {
+                    Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
                         Err(ReplicatorError::NotLeader { leader: to.leader_id })
                     }
-                    Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                    Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                         Err(ReplicatorError::NoQuorum)
                     }
                     Err(RaftError::Fatal(e)) => Err(fatal(&stop, &e)),
@@ -361,73 +360,64 @@ impl RaftReplica {
     }
 }
 
-/// Makes a node without peers the leader of its group, which is created if it is new.
+/// Makes a node without peers the leader of its group, which is created if it is new, and waits
+/// until it has applied its whole log.
 ///
 /// # Errors
 /// Why the replica stopped.
-pub async fn lead_alone(
-    raft: &Raft<ShardRaft>,
-    node: u64,
-    stop: &StopReason,
-) -> Result<(), ReplicatorError> {
-    if !raft.is_initialized().await.map_err(|e| fatal(stop, &e))? {
-        match raft.initialize(BTreeMap::from([(node, Peer::default())])).await {
-            Ok(()) => {}
-            Err(RaftError::APIError(e)) => return Err(ReplicatorError::Stopped(e.to_string())),
-            Err(RaftError::Fatal(e)) => return Err(fatal(stop, &e)),
-        }
+pub async fn lead_alone(raft: &Raft, node: u64, stop: &StopReason) -> Result<(), ReplicatorError> {
+    if raft.is_initialized().await.map_err(|e| fatal(stop, &e))? {
+        raft.trigger().elect(false).await.map_err(|e| fatal(stop, &e))?;
+    } else {
+        let founded = raft.initialize(BTreeMap::from([(node, Peer::default())])).await;
+        founded.map_err(|e| fatal(stop, &e))?;
     }
-    // Without this, the group would wait for an election time-out first. After a restart with a
-    // committed vote, the node leads already.
-    raft.trigger().elect().await.map_err(|e| fatal(stop, &e))?;
-    let wait = raft.wait(Some(LEADER_WAIT));
-    let led = wait
-        .metrics(
-            |m| m.state == ServerState::Leader && m.current_leader == Some(node),
-            "leads alone",
-        )
-        .await;
-    led.map_err(|e| ReplicatorError::Stopped(stop.get().unwrap_or_else(|| e.to_string())))?;
-    Ok(())
+    let leads = |m: &Metrics| m.state == ServerState::Leader && m.current_leader == Some(node);
+    let led = raft.wait(Some(LEADER_WAIT)).metrics(leads, "leads alone").await;
+    let last = led.map_err(|e| fatal(stop, &e))?.last_log_index;
+    let applied = raft.wait(None).applied_index_at_least(last, "applies its log").await;
+    applied.map(drop).map_err(|e| fatal(stop, &e))
 }
 
-fn fatal(stop: &StopReason, error: &Fatal<u64>) -> ReplicatorError {
+fn fatal(stop: &StopReason, error: &impl std::fmt::Display) -> ReplicatorError {
     // Prefer the reason recorded by the storage over openraft's own error, because it names the
     // file.
     stop.error_for_callers(error)
 }
 
-fn ended(stop: &StopReason) -> ReplicatorError {
-    stop.error_for_callers(SenderDropped)
+/// Sends a request to openraft without waiting. That fails if the group has ended, or if tens of
+/// thousands of requests are queued, which the permits of shards do not allow.
+pub fn send_now(request: impl Future) {
+    // A task that has used up its budget would be told to wait even for a channel with room.
+    let _ = tokio::task::coop::unconstrained(request).now_or_never();
+}
+
+/// Converts openraft's answer to a proposal.
+///
+/// # Errors
+/// Why the command was not committed. If it was discarded here, another leader may still commit it.
+pub fn committed(written: ClientWriteResult<ShardRaft>) -> Result<Committed, ReplicatorError> {
+    written.map(|written| written.data).map_err(|error| match error {
+        ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to) => {
+            ReplicatorError::NotLeader { leader: to.leader_id }
+        }
+        ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
+            ReplicatorError::Stopped(error.to_string())
+        }
+    })
 }
 
 impl Replicator for RaftReplica {
     fn submit(&self, command: Bytes, done: Done) {
-        let stop = self.stop.clone();
-        // Sending does not block unless the group has ended, so entries are logged in the order of
-        // the calls.
-        let send = || self.raft.client_write_ff(Command(command)).now_or_never();
-        let Some(sent) = self.transfers.if_open(send) else {
+        let Some(_open) = self.transfers.keep_log_open() else {
             return done(Err(ReplicatorError::NotLeader { leader: None }));
         };
-        let Some(sent) = sent else {
-            return done(Err(ended(&stop)));
-        };
-        match sent {
-            Err(e) => done(Err(fatal(&stop, &e))),
-            Ok(outcome) => outcome.on_ready(move |outcome| {
-                done(match outcome {
-                    Ok(Ok(written)) => Ok(written.data),
-                    Ok(Err(ClientWriteError::ForwardToLeader(to))) => {
-                        Err(ReplicatorError::NotLeader { leader: to.leader_id })
-                    }
-                    Ok(Err(ClientWriteError::ChangeMembershipError(e))) => {
-                        Err(ReplicatorError::Stopped(e.to_string()))
-                    }
-                    Err(SenderDropped) => Err(ended(&stop)),
-                });
-            }),
-        }
+        let stop = self.stop.clone();
+        let responder = Callback::new(move |written| {
+            done(written.map_or_else(|| Err(stop.error_for_callers(ENDED)), committed));
+        });
+        // Sending does not wait, so entries are logged in the order of the calls.
+        send_now(self.raft.client_write_ff(Command(command), Some(responder)));
     }
 
     fn read_barrier(&self) -> BoxFuture<'static, Result<u64, ReplicatorError>> {
@@ -468,15 +458,13 @@ impl Replicator for RaftReplica {
     }
 
     fn trigger_snapshot(&self) {
-        // Only sends the request. An error means that the group has ended.
-        let _ = self.raft.trigger().snapshot().now_or_never();
+        send_now(self.raft.trigger().snapshot());
     }
 
     fn wait_for_snapshot(&self) -> BoxFuture<'static, ()> {
-        let mut metrics = self.raft.metrics();
-        let applied = metrics.borrow().last_applied;
+        let (wait, applied) = (self.raft.wait(None), self.raft.metrics().borrow().last_applied);
         async move {
-            if metrics.wait_for(|m| m.snapshot >= applied).await.is_err() {
+            if wait.metrics(|m| m.snapshot >= applied, "a snapshot").await.is_err() {
                 std::future::pending::<()>().await;
             }
         }

@@ -2,17 +2,19 @@
 //! end all tasks of a node at once (a crash), suspend them (a stopped process), add delays to
 //! blocking work, control randomness, and observe the applied state.
 
-pub(super) mod oneshot;
+pub mod watch;
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
-use rand_core_06::RngCore;
+use openraft::AsyncRuntime;
+use openraft_rt_tokio::TokioRuntime;
+use rand::TryRng;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::shard::ShardState;
 
@@ -109,8 +111,9 @@ impl<F: Future> Future for Scoped<F> {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaRuntime;
+/// Runs on the current tokio runtime. Only openraft's test suites make a value of this type.
+#[derive(Debug)]
+pub struct ReplicaRuntime(TokioRuntime);
 
 impl ReplicaRuntime {
     /// Spawns a task and reports it to the simulation hooks. The caller owns the handle.
@@ -137,48 +140,46 @@ impl ReplicaRuntime {
 #[derive(Debug)]
 pub struct ReplicaRng(<TokioRuntime as AsyncRuntime>::ThreadLocalRng);
 
-impl RngCore for ReplicaRng {
-    fn next_u32(&mut self) -> u32 {
-        self.next_u64() as u32
+impl TryRng for ReplicaRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        self.try_next_u64().map(|number| number as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
         HOOKS.with_borrow_mut(|hooks| match hooks {
-            Some(hooks) => (hooks.random)(SCOPE.get()),
-            None => self.0.next_u64(),
+            Some(hooks) => Ok((hooks.random)(SCOPE.get())),
+            None => self.0.try_next_u64(),
         })
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
         for chunk in out.chunks_mut(8) {
-            let bytes = self.next_u64().to_le_bytes();
+            let bytes = self.try_next_u64()?.to_le_bytes();
             chunk.copy_from_slice(&bytes[..chunk.len()]);
         }
-    }
-
-    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), rand_core_06::Error> {
-        self.fill_bytes(out);
         Ok(())
     }
 }
 
 impl AsyncRuntime for ReplicaRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type JoinHandle<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> =
-        <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type Timeout<R, T: Future<Output = R> + Send> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = ReplicaRng;
-    type OneshotSender<T: OptionalSend> = oneshot::Sender<T>;
-    type OneshotReceiver<T: OptionalSend> = oneshot::Receiver<T>;
-    type OneshotReceiverError = oneshot::SenderDropped;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = watch::OrderedWatch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
-        T: Future + OptionalSend + 'static,
-        T::Output: OptionalSend + 'static,
+        T: Future + Send + 'static,
+        T::Output: Send + 'static,
     {
         Self::spawn_task(future)
     }
@@ -191,14 +192,14 @@ impl AsyncRuntime for ReplicaRuntime {
         TokioRuntime::sleep_until(deadline)
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+    fn timeout<R, F: Future<Output = R> + Send>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+    fn timeout_at<R, F: Future<Output = R> + Send>(
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
@@ -213,17 +214,20 @@ impl AsyncRuntime for ReplicaRuntime {
         ReplicaRng(TokioRuntime::thread_rng())
     }
 
-    fn oneshot<T>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>)
-    where
-        T: OptionalSend,
-    {
-        oneshot::channel()
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::rc::Rc;
+
+    use rand::Rng;
 
     use super::*;
 

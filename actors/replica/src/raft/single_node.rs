@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
-use openraft::{Entry, EntryPayload, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
@@ -25,16 +25,16 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::log::codec;
-use super::{Command, LogStore, RaftReplica, ReplicaRuntime, ShardRaft, StateMachine, StopReason};
+use super::stop::ENDED;
+use super::{
+    Command, Entry, LogStore, Machine, RaftReplica, ReplicaRuntime, StateMachine, StopReason,
+};
 use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorError};
 
 /// After applying this many bytes, the task yields to others. Each entry counts as its size plus
 /// [`YIELD_ENTRY_BYTES`].
 const YIELD_BYTES_MIN: usize = 64 << 10;
 const YIELD_ENTRY_BYTES: usize = 1 << 10;
-
-/// The reason given for rejecting a command if no stop reason was recorded.
-const ENDED: &str = "its log has ended";
 
 pub struct SingleNodeReplica {
     inner: Arc<Inner>,
@@ -98,8 +98,8 @@ impl SingleNodeReplica {
         stop: StopReason,
     ) -> Result<Self, String> {
         raft.raft().shutdown().await.map_err(|e| e.to_string())?;
-        let log = log.reopened().map_err(|e| e.to_string())?.alone();
-        let led = log.resumed_term(node).map_err(|e| e.to_string())?;
+        let log = log.reopened().map_err(|e| e.to_string())?;
+        let led = log.term_won_by(node).map_err(|e| e.to_string())?;
         let applied = state.shared().read().last_log_id.map_or(0, |id| id.index);
         let Some((term, last)) = led.filter(|(_, last)| *last == applied) else {
             return Err(format!(
@@ -162,7 +162,7 @@ impl Inner {
         while !self.has_ended() {
             while let Some(PendingEntry { index, command, done }) = self.next_durable() {
                 since_yield += command.len() + YIELD_ENTRY_BYTES;
-                let entry = Entry::<ShardRaft> {
+                let entry = Entry {
                     log_id: codec::log_id(self.term, index),
                     payload: EntryPayload::Normal(Command(command)),
                 };
@@ -212,7 +212,7 @@ impl Inner {
         if self.has_ended() {
             return;
         }
-        let Ok(snapshot) = self.state.clone().build_snapshot().await else { return };
+        let Ok(snapshot) = self.state.build_snapshot().await else { return };
         // If it was postponed, this is still the previous snapshot.
         let Some(last) = snapshot.meta.last_log_id.filter(|last| last.index > *self.saved.borrow())
         else {

@@ -3,13 +3,12 @@
 mod daily_checksum;
 mod snapshots;
 
+use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageIOError,
-};
+use async_trait::async_trait;
+use openraft::EntryPayload;
 use parking_lot::{RwLock, RwLockWriteGuard};
 use tallymesh_protocol::log_format::FORMAT_LISTS;
 use tallymesh_storage::clock::Clock;
@@ -20,7 +19,9 @@ use tokio::sync::watch;
 
 use super::blocking::Blocking;
 use super::runtime::{self, ChangedBy, StateChange};
-use super::{LogId, Membership, Peer, RaftStorageError, ShardRaft, SnapshotPosition, StopReason};
+use super::{
+    Entry, LogId, Machine, Membership, Snapshot, SnapshotMeta, SnapshotPosition, StopReason,
+};
 use crate::append::AppendError;
 use crate::replicator::Committed;
 pub use snapshots::{AllRead, Deferral, ShardSnapshot, SnapshotGauges, Snapshots};
@@ -78,27 +79,7 @@ impl StateMachine {
         self.snapshots.clone()
     }
 
-    /// Applies an entry. Any failure, including a panic, stops the replica.
-    ///
-    /// # Errors
-    /// Why the replica has stopped.
-    pub(super) fn apply_one(&self, entry: Entry<ShardRaft>) -> Result<Committed, String> {
-        let stop = &self.snapshots.stop;
-        match std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))) {
-            Ok(Ok(outcome)) => return Ok(outcome),
-            Ok(Err(error @ ApplyError::Disk { obstacle: Some(_), .. })) => {
-                stop.set_temporary(&error);
-            }
-            Ok(Err(error @ ApplyError::Disk { .. })) => stop.set_damaged(&error),
-            Ok(Err(error)) => stop.set(&error),
-            // [`StopOnUnwind`] has recorded the panic. The state is not used any more.
-            Err(_) => {}
-        }
-        self.snapshots.wake_purge();
-        Err(stop.get().unwrap_or_default())
-    }
-
-    fn apply_entry(&self, entry: Entry<ShardRaft>) -> Result<Committed, ApplyError> {
+    fn apply_entry(&self, entry: Entry) -> Result<Committed, ApplyError> {
         let mut applied = self.shared.write();
         // On a panic, this guard is dropped before the lock is released, so the next reader knows
         // that the entry was only partly applied.
@@ -160,7 +141,7 @@ impl Drop for StopOnUnwind<'_> {
 impl StateMachine {
     /// Builds a snapshot of the changes since the last one. The state is locked only while the
     /// changes are collected.
-    async fn build(&self) -> Result<Snapshot<ShardRaft>, StorageError> {
+    async fn build(&self) -> Result<Snapshot, StorageError> {
         let open = self.snapshots.is_open.lock().await;
         if !*open {
             return Err(StorageError::Invalid("the shard is closed".to_owned()));
@@ -199,7 +180,7 @@ impl StateMachine {
     }
 
     /// Builds again if another program had just deleted the directory or one of its files.
-    async fn build_despite_deletions(&self) -> Result<Snapshot<ShardRaft>, StorageError> {
+    async fn build_despite_deletions(&self) -> Result<Snapshot, StorageError> {
         for _ in 1..SNAPSHOT_ATTEMPTS_MAX {
             let before = self.snapshots.files.put_back_count();
             let built = self.build().await;
@@ -214,7 +195,7 @@ impl StateMachine {
 
     async fn install(
         &self,
-        meta: &SnapshotMeta<u64, Peer>,
+        meta: &SnapshotMeta,
         snapshot: ShardSnapshot,
     ) -> Result<(), StorageError> {
         let open = self.snapshots.is_open.lock().await;
@@ -261,65 +242,43 @@ impl StateMachine {
     }
 }
 
-impl RaftStateMachine<ShardRaft> for StateMachine {
-    type SnapshotBuilder = Self;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), RaftStorageError> {
+#[async_trait]
+impl Machine for StateMachine {
+    fn applied(&self) -> (Option<LogId>, Membership) {
         let applied = self.shared.read();
-        Ok((applied.last_log_id, applied.membership.clone()))
+        (applied.last_log_id, applied.membership.clone())
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Committed>, RaftStorageError>
-    where
-        I: IntoIterator<Item = Entry<ShardRaft>> + OptionalSend,
-        I::IntoIter: OptionalSend,
-    {
-        let mut outcomes = Vec::with_capacity(1);
-        for entry in entries {
-            if !outcomes.is_empty() {
-                // After a restart, the whole log is applied at once. This lets other tasks run on
-                // the same thread.
-                tokio::task::yield_now().await;
+    /// Any failure, including a panic, stops the replica.
+    fn apply_one(&self, entry: Entry) -> Result<Committed, String> {
+        let stop = &self.snapshots.stop;
+        match std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))) {
+            Ok(Ok(outcome)) => return Ok(outcome),
+            Ok(Err(error @ ApplyError::Disk { obstacle: Some(_), .. })) => {
+                stop.set_temporary(&error);
             }
-            let log_id = entry.log_id;
-            let outcome = self
-                .apply_one(entry)
-                .map_err(|why| StorageIOError::apply(log_id, openraft::AnyError::error(why)));
-            outcomes.push(outcome?);
+            Ok(Err(error @ ApplyError::Disk { .. })) => stop.set_damaged(&error),
+            Ok(Err(error)) => stop.set(&error),
+            // [`StopOnUnwind`] has recorded the panic. The state is not used any more.
+            Err(_) => {}
         }
-        Ok(outcomes)
+        self.snapshots.wake_purge();
+        Err(stop.get().unwrap_or_default())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        self.clone()
-    }
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<ShardSnapshot>, RaftStorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, Peer>,
-        snapshot: Box<ShardSnapshot>,
-    ) -> Result<(), RaftStorageError> {
-        self.install(meta, *snapshot).await.map_err(|error| {
+    async fn install_snapshot(&self, meta: &SnapshotMeta, data: ShardSnapshot) -> io::Result<()> {
+        self.install(meta, data).await.map_err(|error| {
             self.snapshots.stop.set_by_storage(&error);
             self.snapshots.wake_purge();
-            StorageIOError::write_snapshot(Some(meta.signature()), openraft::AnyError::new(&error))
-                .into()
+            io::Error::other(error)
         })
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<ShardRaft>>, RaftStorageError> {
-        Ok(self.snapshots.current.lock().clone())
+    fn current_snapshot(&self) -> Option<Snapshot> {
+        self.snapshots.current.lock().clone()
     }
-}
 
-impl RaftSnapshotBuilder<ShardRaft> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<ShardRaft>, RaftStorageError> {
+    async fn build_snapshot(&self) -> io::Result<Snapshot> {
         let built = self.build_despite_deletions().await;
         if let Err(error) = &built
             && let Some(obstacle) = error.obstacle()
@@ -335,7 +294,7 @@ impl RaftSnapshotBuilder<ShardRaft> for StateMachine {
         }
         built.map_err(|error| {
             self.snapshots.stop.set_by_storage(&error);
-            StorageIOError::write_snapshot(None, openraft::AnyError::new(&error)).into()
+            io::Error::other(error)
         })
     }
 }

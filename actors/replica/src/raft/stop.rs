@@ -12,6 +12,9 @@ use tokio::time::Instant;
 
 use crate::replicator::ReplicatorError;
 
+/// The reason given for rejecting a command if no stop reason was recorded.
+pub(super) const ENDED: &str = "its log has ended";
+
 /// Why a shard or the metadata group stopped. Only the first reason is recorded. Each opened
 /// replica has its own; clones share it.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@
 //! Until the directory is complete, it contains a marker file that keeps a node from starting. A
 //! retry continues with the files that are already there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -209,10 +209,7 @@ impl Restoring {
 
     fn position(&self, index: u64) -> SnapshotPosition {
         let (number, last) = (self.me.node.member(), Some(first_log_id(index)));
-        let alone = openraft::Membership::new(
-            vec![BTreeSet::from([number])],
-            BTreeMap::from([(number, Peer::default())]),
-        );
+        let alone = openraft::Membership::from(BTreeMap::from([(number, Peer::default())]));
         SnapshotPosition { last_log_id: last, membership: Membership::new(last, alone) }
     }
 

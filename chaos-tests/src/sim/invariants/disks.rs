@@ -5,12 +5,6 @@ use std::collections::BTreeSet;
 
 use tallymesh_storage::wal::Recovered;
 
-/// Reasons for a replica to stop that are not disk errors. A panic is reported as a separate
-/// finding. The second reason occurs when a replica tries to send a snapshot over a replication
-/// stream that has just ended because the follower knows a newer term. Openraft then stops the
-/// replica, and a restart fixes it.
-const KNOWN: [&str; 2] = ["panicked", "replication channel closed"];
-
 #[derive(Default)]
 pub struct Disks {
     /// Nodes with flipped bits on their disks.
@@ -54,7 +48,8 @@ impl Disks {
 
     /// Called when a node does not start, or a replica has stopped.
     pub fn stopped(&mut self, node: u64, why: &str) {
-        if KNOWN.iter().any(|known| why.contains(known)) {
+        // A panic is reported as a separate finding.
+        if why.contains("panicked") {
             return;
         }
         if !self.is_flipped(node) && !self.failing.contains(&node) {

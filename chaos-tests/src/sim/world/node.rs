@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tallymesh_cluster::detector::FailureDetector;
 use tallymesh_protocol::hash::ShardId;
@@ -196,8 +197,6 @@ impl Node {
                 RaftReplica::join(open, networks).await
             };
             let raft = Arc::new(raft.map_err(|e| e.to_string())?);
-            // `guard` decides which replica stands for election, as in a real cluster.
-            raft.raft().runtime_config().elect(false);
             self.watch(world, shard, &raft);
             let server = ReplicaServer::new(raft.voter(channel.clone()));
             let parts = ShardParts {

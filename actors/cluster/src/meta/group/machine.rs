@@ -1,22 +1,22 @@
 //! The state machine of the metadata group. Its state is small: a snapshot is all of it as JSON, in
 //! one file.
 
+use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    Entry, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageIOError,
-};
+use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::SalvagedLog;
 use tallymesh_replica::raft::{
-    Blocking, Command, LogEnd, LogId, Membership, Peer, RaftStorageError, ShardRaft, ShardSnapshot,
-    SnapshotPosition, StopReason,
+    Blocking, Command, Entry, LogEnd, LogId, Machine, Membership, ShardSnapshot, Snapshot,
+    SnapshotMeta, SnapshotPosition, StopReason,
 };
 use tallymesh_replica::replicator::Committed;
 use tallymesh_storage::StorageError;
@@ -89,10 +89,14 @@ pub struct MetaMachine {
     files: Arc<TopFiles>,
     blocking: Blocking,
     stop: StopReason,
+    /// The run of the group that this handle belongs to, and the latest one. The task of an ended
+    /// run may still have entries queued, which the next run applies again.
+    run: u64,
+    latest_run: Arc<AtomicU64>,
     position: Arc<parking_lot::Mutex<SnapshotPosition>>,
     state: watch::Sender<Arc<MetaState>>,
     durable: watch::Sender<Option<u64>>,
-    current: Arc<parking_lot::Mutex<Option<Snapshot<ShardRaft>>>>,
+    current: Arc<parking_lot::Mutex<Option<Snapshot>>>,
     /// Held while a snapshot is written.
     save_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -123,6 +127,8 @@ impl MetaMachine {
             files,
             blocking,
             stop,
+            run: 0,
+            latest_run: Arc::default(),
             position: Arc::new(parking_lot::Mutex::new(position)),
             state: watch::Sender::new(Arc::new(state)),
             durable,
@@ -147,9 +153,9 @@ impl MetaMachine {
         replace_file(disk, &path, &json).map_err(|e| StorageError::io("write", &path, e))
     }
 
-    /// Returns this state machine with a new stop reason, for the next run of its group.
-    pub fn with_stop_reason(&self, stop: StopReason) -> Self {
-        Self { stop, ..self.clone() }
+    /// Returns this state machine for the next run of its group. Earlier runs apply nothing more.
+    pub fn next_run(&self, stop: StopReason) -> Self {
+        Self { stop, run: self.latest_run.fetch_add(1, Ordering::Relaxed) + 1, ..self.clone() }
     }
 
     /// Reads the last saved state from a directory, before the group is open.
@@ -231,22 +237,11 @@ impl MetaMachine {
         self.position.lock().last_log_id.map_or(0, |id| id.index)
     }
 
-    /// Applies an entry. If that panics, the replica stops with the state from before the entry. To
-    /// skip the entry instead would make this node differ from those whose build can apply it.
-    ///
-    /// # Errors
-    /// Why the replica has stopped.
-    fn apply_one(&self, entry: Entry<ShardRaft>) -> Result<Committed, String> {
-        let index = entry.log_id.index;
-        std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))).map_err(|_| {
-            self.stop.entry_panicked(index);
-            self.wake_purge();
-            self.stop.get().unwrap_or_default()
-        })
-    }
-
-    fn apply_entry(&self, entry: Entry<ShardRaft>) -> Committed {
+    fn apply_entry(&self, entry: Entry) -> Result<Committed, String> {
         let mut position = self.position.lock();
+        if self.run != self.latest_run.load(Ordering::Relaxed) {
+            return Err("the group was restarted".to_owned());
+        }
         let refusal = match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
@@ -274,10 +269,10 @@ impl MetaMachine {
             }
         };
         position.last_log_id = Some(entry.log_id);
-        Committed { index: entry.log_id.index, parts: Vec::new(), refusal }
+        Ok(Committed { index: entry.log_id.index, parts: Vec::new(), refusal })
     }
 
-    async fn save(&self, file: File) -> Result<Snapshot<ShardRaft>, StorageError> {
+    async fn save(&self, file: File) -> Result<Snapshot, StorageError> {
         let json = file.encode()?;
         let (files, bytes) = (self.files.clone(), Bytes::from(json));
         let written = bytes.clone();
@@ -299,14 +294,14 @@ impl MetaMachine {
         self.durable.send_modify(|_| ());
     }
 
-    fn failed(&self, error: &StorageError) -> RaftStorageError {
+    fn failed(&self, error: &StorageError) -> io::Error {
         match error.obstacle().is_some() {
             // The previous snapshot is intact, and the leader sends the new one again.
             true => self.stop.set_temporary(error),
             false => self.stop.set(error),
         }
         self.wake_purge();
-        StorageIOError::write_snapshot(None, openraft::AnyError::new(error)).into()
+        io::Error::other(error.to_string())
     }
 }
 
@@ -329,42 +324,27 @@ fn read(path: &Path, bytes: &[u8]) -> Result<File, StorageError> {
     Ok(file)
 }
 
-impl RaftStateMachine<ShardRaft> for MetaMachine {
-    type SnapshotBuilder = Self;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), RaftStorageError> {
+#[async_trait]
+impl Machine for MetaMachine {
+    fn applied(&self) -> (Option<LogId>, Membership) {
         let position = self.position.lock();
-        Ok((position.last_log_id, position.membership.clone()))
+        (position.last_log_id, position.membership.clone())
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Committed>, RaftStorageError>
-    where
-        I: IntoIterator<Item = Entry<ShardRaft>> + OptionalSend,
-        I::IntoIter: OptionalSend,
-    {
-        let apply = |entry: Entry<ShardRaft>| -> Result<Committed, RaftStorageError> {
-            let log_id = entry.log_id;
-            self.apply_one(entry)
-                .map_err(|why| StorageIOError::apply(log_id, openraft::AnyError::error(why)).into())
-        };
-        entries.into_iter().map(apply).collect()
+    /// If applying panics, the replica stops with the state from before the entry. To
+    /// skip the entry instead would make this node differ from those whose build can apply it.
+    fn apply_one(&self, entry: Entry) -> Result<Committed, String> {
+        let index = entry.log_id.index;
+        std::panic::catch_unwind(AssertUnwindSafe(|| self.apply_entry(entry))).map_err(|_| {
+            self.stop.entry_panicked(index);
+            self.wake_purge();
+            self.stop.get().unwrap_or_default()
+        })?
     }
 
-    async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        self.clone()
-    }
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<ShardSnapshot>, RaftStorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, Peer>,
-        snapshot: Box<ShardSnapshot>,
-    ) -> Result<(), RaftStorageError> {
+    async fn install_snapshot(&self, meta: &SnapshotMeta, data: ShardSnapshot) -> io::Result<()> {
         let _guard = self.save_lock.lock().await;
-        let file = read(&self.files.path(NAME), &snapshot.manifest).map_err(|e| self.failed(&e))?;
+        let file = read(&self.files.path(NAME), &data.manifest).map_err(|e| self.failed(&e))?;
         if file.position.last_log_id != meta.last_log_id {
             return Err(self.failed(&StorageError::Invalid(
                 "a metadata snapshot ends at another log entry than announced".to_owned(),
@@ -379,15 +359,11 @@ impl RaftStateMachine<ShardRaft> for MetaMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<ShardRaft>>, RaftStorageError> {
-        Ok(self.current.lock().clone())
+    fn current_snapshot(&self) -> Option<Snapshot> {
+        self.current.lock().clone()
     }
-}
 
-impl RaftSnapshotBuilder<ShardRaft> for MetaMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<ShardRaft>, RaftStorageError> {
+    async fn build_snapshot(&self) -> io::Result<Snapshot> {
         let save_lock = self.save_lock.lock().await;
         let file = {
             let position = self.position.lock();
@@ -445,6 +421,7 @@ pub mod planted {
 mod tests {
     use tallymesh_protocol::hash::ShardId;
     use tallymesh_replica::raft::recovery::make_only_voter;
+    use tallymesh_replica::raft::{Peer, first_log_id};
     use tallymesh_storage::clock::SystemClock;
     use tallymesh_storage::disk::SimDisk;
     use tallymesh_storage::wal::{Wal, WalOptions, WalThread};
@@ -485,20 +462,32 @@ mod tests {
         assert_eq!((machine.state().evicted_raw_ms, at_end.evicted_raw_ms), (None, Some(2)));
     }
 
+    #[test]
+    fn an_ended_run_applies_nothing_that_it_still_had_queued() {
+        let files = TopFiles::new(Arc::new(SimDisk::new()), Path::new("/meta"), None);
+        let (stop, durable) = (StopReason::new(META), watch::Sender::new(None));
+        let ended = MetaMachine::open(files, Blocking::Inline, stop.clone(), durable);
+        let ended = ended.expect("opens");
+        let next = ended.next_run(stop.next());
+        let entry = || Entry { log_id: first_log_id(1), payload: EntryPayload::Blank };
+        assert!(ended.apply_one(entry()).is_err() && next.applied_index() == 0);
+        assert!(next.apply_one(entry()).is_ok() && ended.applied_index() == 1);
+    }
+
     #[tokio::test]
     async fn a_received_snapshot_that_does_not_fit_stops_the_group_only_for_a_while() {
         let (disk, dir) = (SimDisk::new(), Path::new("/meta"));
         disk.create_dir_all(dir).expect("a directory");
         let (stop, durable) = (StopReason::new(ShardId(0)), watch::Sender::new(None));
         let files = TopFiles::new(Arc::new(disk.clone()), dir, None);
-        let mut machine =
+        let machine =
             MetaMachine::open(files, Blocking::Inline, stop.clone(), durable).expect("opens");
         let Snapshot { meta, snapshot } = machine.build_snapshot().await.expect("written");
         disk.set_capacity(Some(0));
         assert!(machine.install_snapshot(&meta, snapshot.clone()).await.is_err());
         assert!(stop.may_restart());
         disk.set_capacity(None);
-        let mut restarted = machine.with_stop_reason(stop.next());
+        let restarted = machine.next_run(stop.next());
         restarted.install_snapshot(&meta, snapshot).await.expect("installed");
     }
 }

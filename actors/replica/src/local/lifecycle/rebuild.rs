@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::{LeaderId, Vote};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::StorageError;
 use tallymesh_storage::files::ShardFiles;
@@ -21,7 +20,7 @@ use crate::local::replicas::Slot;
 use crate::local::{LocalShards, ReplicaContext};
 use crate::raft::log::codec::encode_vote;
 use crate::raft::log::tombstone::synced;
-use crate::raft::{ClosedReplica, LogEnd, StopReason, recovery};
+use crate::raft::{ClosedReplica, LogEnd, StopReason, recovery, vote_for};
 
 /// A closed replica that waits for the files of a snapshot. It is not opened meanwhile.
 pub struct Rebuild {
@@ -138,8 +137,7 @@ impl LocalShards {
 /// Records a term without a vote, because no replica may have an entry from a later term than it
 /// knows.
 pub(super) async fn enter_term(log: &Wal, group: ShardId, term: u64) -> Result<(), StorageError> {
-    let vote =
-        encode_vote(&Vote { leader_id: LeaderId { term, voted_for: None }, committed: false })?;
+    let vote = encode_vote(&vote_for(term, None))?;
     synced(|done| log.vote(group.0, vote, done)).await
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use openraft::{Entry, EntryPayload};
+use openraft::EntryPayload;
 use tallymesh_protocol::command::{CommandBody, CommandView};
 use tallymesh_protocol::event::batch;
 use tallymesh_protocol::hash::ShardId;
@@ -17,7 +17,7 @@ use crate::local::LocalOptions;
 use crate::local::open::last_entry_of;
 use crate::raft::log::codec;
 use crate::raft::log::tombstone::synced;
-use crate::raft::{LogId, ShardRaft};
+use crate::raft::{Entry, LogId};
 
 /// Size of the entries that are written with one sync, in bytes. A single entry may be larger.
 const WRITE_BYTES_MAX: usize = 8 << 20;
@@ -39,7 +39,7 @@ impl SalvagedLog {
         Self { snapshot, entries, is_whole }
     }
 
-    pub fn entries(&self) -> impl Iterator<Item = Result<Entry<ShardRaft>, StorageError>> {
+    pub fn entries(&self) -> impl Iterator<Item = Result<Entry, StorageError>> {
         self.entries.iter().cloned().map(codec::decode_entry)
     }
 

@@ -8,12 +8,13 @@
 //! the format of a version 1 header.
 
 use bytes::Bytes;
-use openraft::{CommittedLeaderId, Entry, EntryPayload, Vote};
+use openraft::EntryPayload;
+use openraft::vote::leader_id_std::CommittedLeaderId;
 use serde::{Deserialize, Serialize};
 use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::LogEntry;
 
-use crate::raft::{Command, LogId, Membership, ShardRaft};
+use crate::raft::{Command, Entry, LogId, Membership, Vote, candidate_of, vote_for};
 
 const VERSION: u8 = 1;
 const META_BYTES: usize = 10;
@@ -29,7 +30,7 @@ pub struct SnapshotPosition {
 }
 
 pub fn log_id(term: u64, index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(term, 0), index)
+    LogId::new(CommittedLeaderId::new(term), index)
 }
 
 /// The id of an entry written before the group's first election. Its term is 0, so every elected
@@ -42,7 +43,7 @@ fn damaged(what: &str, detail: impl std::fmt::Display) -> StorageError {
     StorageError::Invalid(format!("{what} does not read back: {detail}"))
 }
 
-pub fn encode_entry(entry: Entry<ShardRaft>) -> Result<LogEntry, StorageError> {
+pub fn encode_entry(entry: Entry) -> Result<LogEntry, StorageError> {
     let (kind, body) = match entry.payload {
         EntryPayload::Blank => (0, Bytes::new()),
         EntryPayload::Normal(command) => (1, command.0),
@@ -57,7 +58,7 @@ pub fn encode_entry(entry: Entry<ShardRaft>) -> Result<LogEntry, StorageError> {
 
 /// Encodes an entry for this node's own log, with the index known to be committed. After a restart,
 /// entries up to that index may be applied at once.
-pub fn encode_own_entry(entry: Entry<ShardRaft>, committed: u64) -> Result<LogEntry, StorageError> {
+pub fn encode_own_entry(entry: Entry, committed: u64) -> Result<LogEntry, StorageError> {
     let entry = encode_entry(entry)?;
     let mut meta = [0; COMMITTED_META_BYTES];
     meta[..META_BYTES].copy_from_slice(&entry.meta);
@@ -114,9 +115,7 @@ pub fn decode_command(
     Ok((index, if kind == 1 { body } else { Bytes::new() }))
 }
 
-pub fn decode_entry(
-    LogEntry { index, meta, body }: LogEntry,
-) -> Result<Entry<ShardRaft>, StorageError> {
+pub fn decode_entry(LogEntry { index, meta, body }: LogEntry) -> Result<Entry, StorageError> {
     let (kind, log_id) = decode_meta(index, &meta)?;
     let payload = match kind {
         0 => EntryPayload::Blank,
@@ -138,12 +137,27 @@ pub fn encode_log_id(id: &LogId) -> Bytes {
     Bytes::copy_from_slice(&meta)
 }
 
-pub fn encode_vote(vote: &Vote<u64>) -> Result<Bytes, StorageError> {
-    to_json("a vote", vote)
+/// A vote as it is stored. Unlike openraft's own, it may have no candidate.
+#[derive(Serialize, Deserialize)]
+struct StoredVote {
+    leader_id: StoredLeaderId,
+    committed: bool,
 }
 
-pub fn decode_vote(bytes: &[u8]) -> Result<Vote<u64>, StorageError> {
-    from_json("the vote", bytes)
+#[derive(Serialize, Deserialize)]
+struct StoredLeaderId {
+    term: u64,
+    voted_for: Option<u64>,
+}
+
+pub fn encode_vote(vote: &Vote) -> Result<Bytes, StorageError> {
+    let leader_id = StoredLeaderId { term: vote.leader_id.term, voted_for: candidate_of(vote) };
+    to_json("a vote", &StoredVote { leader_id, committed: vote.committed })
+}
+
+pub fn decode_vote(bytes: &[u8]) -> Result<Vote, StorageError> {
+    let StoredVote { leader_id, committed } = from_json("the vote", bytes)?;
+    Ok(Vote { committed, ..vote_for(leader_id.term, leader_id.voted_for) })
 }
 
 /// The record that the node's log keeps of a removed replica, besides its vote.
@@ -257,9 +271,27 @@ mod tests {
         );
     }
 
+    /// These texts were written with openraft 0.9, and builds that have it must read ours.
+    #[test]
+    fn votes_and_positions_keep_their_json() {
+        let text =
+            r#"{"version":1,"value":{"leader_id":{"term":7,"voted_for":null},"committed":false}}"#;
+        let vote = decode_vote(text.as_bytes()).expect("a term without a vote");
+        assert_eq!((vote.leader_id.term, candidate_of(&vote)), (7, None));
+        assert_eq!(encode_vote(&vote).expect("encodes"), text);
+        let text = concat!(
+            r#"{"version":1,"value":{"last_log_id":{"leader_id":1,"index":4},"membership":{"#,
+            r#""log_id":{"leader_id":0,"index":0},"#,
+            r#""membership":{"configs":[[1]],"nodes":{"1":{"address":""}}}}}}"#
+        );
+        let position = SnapshotPosition::decode(text.as_bytes()).expect("a position");
+        assert_eq!(position.last_log_id, Some(log_id(1, 4)));
+        assert_eq!(position.encode().expect("encodes"), text);
+    }
+
     #[test]
     fn commands_print_as_their_size() {
-        let entry = Entry::<ShardRaft> {
+        let entry = Entry {
             log_id: log_id(1, 2),
             payload: EntryPayload::Normal(Command(Bytes::from_static(b"secret"))),
         };

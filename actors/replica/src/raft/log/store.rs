@@ -3,11 +3,12 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures::FutureExt;
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{Entry, LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, RaftLogReader};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::wal::{Done, Wal};
 use tallymesh_storage::{StorageError, fail_point};
@@ -16,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 use super::codec;
 use super::end::LogEnd;
 use super::tombstone::VoteThreshold;
-use crate::raft::{LogId, RaftStorageError, ShardRaft, StopReason};
+use crate::raft::{Entry, LogId, ShardRaft, StopReason, Vote};
 
 /// Limit for the entries of one replication message, in bytes. A single entry may be larger.
 const REPLICATED_BYTES_MAX: usize = 1 << 20;
@@ -62,9 +63,8 @@ pub struct LogStore {
     /// The newest entry that is known to be committed. It is written along with later entries,
     /// which needs no extra sync.
     committed: Option<LogId>,
-    /// Whether the replica is the only one of its group. Then it is still the leader after a
-    /// restart.
-    is_alone: bool,
+    /// Whether a vote was saved since the log was opened. Readers of the log share it.
+    has_voted: Arc<AtomicBool>,
 }
 
 impl LogStore {
@@ -99,7 +99,7 @@ impl LogStore {
             purged,
             last: purged,
             committed: None,
-            is_alone: false,
+            has_voted: Arc::default(),
         };
         if let Some((_, last)) = state.entries {
             store.read_end(last).inspect_err(|error| store.stop.set_if_obstacle(error))?;
@@ -124,11 +124,6 @@ impl LogStore {
         Self::open(self.wal.clone(), self.shard, self.durable.clone(), self.stop.clone())
     }
 
-    /// Configures the log for a node without peers.
-    pub fn alone(self) -> Self {
-        Self { is_alone: true, ..self }
-    }
-
     /// Removes the committed index, so that openraft applies nothing before it starts. Used for a
     /// replica that stopped at a committed entry. The replica learns the index again from its
     /// leader.
@@ -151,24 +146,21 @@ impl LogStore {
         self.vote_threshold.clone()
     }
 
-    fn vote(&self) -> Result<Option<Vote<u64>>, StorageError> {
+    fn vote(&self) -> Result<Option<Vote>, StorageError> {
         let vote: Option<Bytes> = self.wal.state(self.shard.0)?.vote;
         vote.map(|bytes| codec::decode_vote(&bytes)).transpose()
     }
 
-    /// For a node without peers, returns the term that it led when its process ended, and the last
-    /// index of its log. The node leads the same term again, without an election.
+    /// If `node` has won the last election that this log knows, returns its term and the last index.
     ///
     /// # Errors
     /// Fails if the vote cannot be read.
-    pub(in crate::raft) fn resumed_term(
+    pub(in crate::raft) fn term_won_by(
         &self,
         node: u64,
     ) -> Result<Option<(u64, u64)>, StorageError> {
-        let led = self.vote()?.filter(|vote| {
-            self.is_alone && vote.committed && vote.leader_id.voted_for == Some(node)
-        });
-        Ok(led.map(|vote| (vote.leader_id.term, self.last_index())))
+        let won = self.vote()?.filter(|vote| vote.committed && vote.leader_id.voted_for == node);
+        Ok(won.map(|vote| (vote.leader_id.term, self.last_index())))
     }
 
     fn id_at(&self, index: u64) -> Result<Option<LogId>, StorageError> {
@@ -178,12 +170,7 @@ impl LogStore {
         }
     }
 
-    fn read(
-        &self,
-        from: u64,
-        to: u64,
-        bytes_max: usize,
-    ) -> Result<Vec<Entry<ShardRaft>>, StorageError> {
+    fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         self.wal
             .read_up_to(self.shard.0, from..to, bytes_max)?
             .into_iter()
@@ -192,20 +179,12 @@ impl LogStore {
     }
 
     /// Records why the shard stops, and returns an error that makes openraft stop the group.
-    fn failed(
-        &self,
-        subject: fn(openraft::AnyError) -> StorageIOError<u64>,
-        error: &StorageError,
-    ) -> RaftStorageError {
-        self.stop.set_by_storage(error);
-        subject(openraft::AnyError::new(error)).into()
+    fn failed(&self, error: StorageError) -> io::Error {
+        self.stop.set_by_storage(&error);
+        io::Error::other(error)
     }
 
-    async fn synced(
-        &self,
-        subject: fn(openraft::AnyError) -> StorageIOError<u64>,
-        request: impl FnOnce(&Wal, Done),
-    ) -> Result<(), RaftStorageError> {
+    async fn synced(&self, request: impl FnOnce(&Wal, Done)) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         request(
             &self.wal,
@@ -215,15 +194,15 @@ impl LogStore {
             }),
         );
         let result = receiver.await.unwrap_or(Err(StorageError::WriterLost));
-        result.map_err(|e| self.failed(subject, &e))
+        result.map_err(|e| self.failed(e))
     }
 }
 
 impl RaftLogReader<ShardRaft> for LogStore {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<ShardRaft>>, RaftStorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(&from) => from,
             Bound::Excluded(&before) => before + 1,
@@ -234,23 +213,27 @@ impl RaftLogReader<ShardRaft> for LogStore {
             Bound::Excluded(&to) => to,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from, to, usize::MAX).map_err(|e| self.failed(StorageIOError::read_logs, &e))
+        self.read(from, to, usize::MAX).map_err(|e| self.failed(e))
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry<ShardRaft>>, RaftStorageError> {
-        self.read(start, end, REPLICATED_BYTES_MAX)
-            .map_err(|e| self.failed(StorageIOError::read_logs, &e))
+    /// Returns the stored vote. One from before a restart is never marked as committed: this disk
+    /// may have lost recent writes, and another replica may have been elected since. So a restarted
+    /// replica knows no leader until it hears from one, or wins an election.
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        let vote = self.vote().map_err(|e| self.failed(e))?;
+        let has_voted = self.has_voted.load(Ordering::Relaxed);
+        Ok(vote.map(|vote| Vote { committed: vote.committed && has_voted, ..vote }))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start, end, REPLICATED_BYTES_MAX).map_err(|e| self.failed(e))
     }
 }
 
 impl RaftLogStorage<ShardRaft> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<ShardRaft>, RaftStorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<ShardRaft>> {
         Ok(LogState { last_purged_log_id: self.purged, last_log_id: self.last })
     }
 
@@ -258,45 +241,33 @@ impl RaftLogStorage<ShardRaft> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.has_voted.store(true, Ordering::Relaxed);
         fail_point!(VoteNotPersisted => return Ok(()));
-        let bytes =
-            codec::encode_vote(vote).map_err(|e| self.failed(StorageIOError::write_vote, &e))?;
+        let bytes = codec::encode_vote(vote).map_err(|e| self.failed(e))?;
         fail_point!(VoteNotAwaited => {
             self.wal.vote(self.shard.0, bytes, Box::new(drop));
             return Ok(());
         });
-        self.synced(StorageIOError::write_vote, |wal, done| wal.vote(self.shard.0, bytes, done))
-            .await
+        self.synced(|wal, done| wal.vote(self.shard.0, bytes, done)).await
     }
 
-    /// Returns the stored vote, but never marked as committed. Otherwise openraft would treat a
-    /// restarted leader as the current one, although its disk may have lost recent writes and
-    /// another replica may have been elected since. So a restarted replica has to hear from a
-    /// leader, or win an election.
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, RaftStorageError> {
-        let vote = self.vote().map_err(|e| self.failed(StorageIOError::read_vote, &e))?;
-        fail_point!(LeadTakenBack => return Ok(vote));
-        Ok(vote.map(|vote| Vote { committed: vote.committed && self.is_alone, ..vote }))
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), RaftStorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.committed = self.committed.max(committed);
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, RaftStorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<ShardRaft>,
-    ) -> Result<(), RaftStorageError>
+    /// Returns only when the entries are durable, although openraft could go on earlier. Otherwise a
+    /// leader's slow disk would not slow its clients down, and its queue would overflow. A replica
+    /// could also be reopened while some of its log is not on the disk.
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<ShardRaft>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<ShardRaft>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        I: IntoIterator<Item = Entry> + Send,
+        I::IntoIter: Send,
     {
         let mut last = self.last;
         let mut encoded = Vec::with_capacity(1);
@@ -308,49 +279,28 @@ impl RaftLogStorage<ShardRaft> for LogStore {
                 continue;
             }
             let committed = self.committed.map_or(0, |id| id.index);
-            encoded.push(
-                codec::encode_own_entry(entry, committed)
-                    .map_err(|e| self.failed(StorageIOError::write_logs, &e))?,
-            );
+            encoded.push(codec::encode_own_entry(entry, committed).map_err(|e| self.failed(e))?);
         }
-        let stop = self.stop.clone();
-        self.wal.append(
-            self.shard.0,
-            encoded,
-            Box::new(move |result| {
-                callback.log_io_completed(result.map_err(|error| {
-                    stop.set_by_storage(&error);
-                    io::Error::other(error)
-                }));
-            }),
-        );
+        self.synced(|wal, done| wal.append(self.shard.0, encoded, done)).await?;
         self.last = last;
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), RaftStorageError> {
-        self.synced(StorageIOError::write_logs, |wal, done| {
-            wal.truncate(self.shard.0, log_id.index, done)
-        })
-        .await?;
-        self.last = match log_id.index.checked_sub(1) {
-            Some(before) => {
-                self.id_at(before).map_err(|e| self.failed(StorageIOError::read_logs, &e))?
-            }
-            None => None,
-        };
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let from = last.map_or(0, |last| last.index + 1);
+        self.synced(|wal, done| wal.truncate(self.shard.0, from, done)).await?;
+        self.last = self.last.min(last).max(self.purged);
         Ok(())
     }
 
-    /// Deletes entries, but first waits until a durable snapshot covers them. openraft may purge
-    /// while that snapshot is still being installed, and a crash in between would lose both the
-    /// entries and the snapshot.
-    async fn purge(&mut self, log_id: LogId) -> Result<(), RaftStorageError> {
+    /// Deletes entries, but first waits until a durable snapshot covers them. Otherwise a crash
+    /// could lose both the entries and the snapshot. openraft waits for the snapshot too, but only
+    /// we know when it is durable.
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let mut durable = self.durable.clone();
-        let mut covered = durable.reaches(log_id.index, &self.stop).left_future();
-        fail_point!(PurgeBeforeDurable => covered = std::future::ready(Ok(())).right_future());
-        covered.await.map_err(|e| self.failed(StorageIOError::write_logs, &e))?;
-        self.synced(StorageIOError::write_logs, |wal, done| {
+        durable.reaches(log_id.index, &self.stop).await.map_err(|e| self.failed(e))?;
+        self.synced(|wal, done| {
             wal.purge(self.shard.0, log_id.index, codec::encode_log_id(&log_id), done)
         })
         .await?;

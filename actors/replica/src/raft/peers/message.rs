@@ -8,9 +8,8 @@
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{Snapshot, SnapshotMeta, Vote};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor;
@@ -21,7 +20,9 @@ use tallymesh_storage::StorageError;
 use tallymesh_storage::wal::LogEntry;
 
 use crate::raft::log::codec;
-use crate::raft::{LogId, Peer, ShardRaft, ShardSnapshot};
+use crate::raft::{
+    LogId, ShardRaft, ShardSnapshot, Snapshot, SnapshotMeta, Vote, candidate_of, vote_for,
+};
 
 const MAGIC: &[u8; 3] = b"TMR";
 const VERSION: u8 = 1;
@@ -69,8 +70,8 @@ struct WireAppend {
     entries: Vec<WireEntry>,
 }
 
-/// The wire format of the answer to an append. `outcome` is 0 for success, 1 for partial success up
-/// to `log`, 2 for a conflict, and 3 for a higher vote.
+/// The wire format of the answer to an append. `outcome` is 0 for success, 2 for a conflict, and 3
+/// for a higher vote. No build has sent 1, which is reserved for partial success up to `log`.
 #[derive(Archive, Serialize, Deserialize)]
 struct WireAppendAnswer {
     outcome: u8,
@@ -108,9 +109,9 @@ struct WireSnapshot {
     manifest: Vec<u8>,
 }
 
-impl From<Vote<u64>> for WireVote {
-    fn from(vote: Vote<u64>) -> Self {
-        let voted_for = vote.leader_id.voted_for;
+impl From<Vote> for WireVote {
+    fn from(vote: Vote) -> Self {
+        let voted_for = candidate_of(&vote);
         Self {
             term: vote.leader_id.term,
             voted_for: voted_for.unwrap_or(0),
@@ -120,13 +121,10 @@ impl From<Vote<u64>> for WireVote {
     }
 }
 
-impl From<WireVote> for Vote<u64> {
+impl From<WireVote> for Vote {
     fn from(wire: WireVote) -> Self {
-        let leader_id = openraft::LeaderId {
-            term: wire.term,
-            voted_for: wire.has_voted_for.then_some(wire.voted_for),
-        };
-        Self { leader_id, committed: wire.committed }
+        let vote = vote_for(wire.term, wire.has_voted_for.then_some(wire.voted_for));
+        Self { committed: wire.committed, ..vote }
     }
 }
 
@@ -224,37 +222,41 @@ pub fn decode_append(bytes: &Bytes) -> Result<AppendEntriesRequest<ShardRaft>, M
     })
 }
 
-pub fn encode_append_answer(answer: &AppendEntriesResponse<u64>) -> Result<Bytes, MessageError> {
-    let (outcome, log, vote) = match answer {
-        AppendEntriesResponse::Success => (0, None, None),
-        AppendEntriesResponse::PartialSuccess(log) => (1, log.map(Into::into), None),
-        AppendEntriesResponse::Conflict => (2, None, None),
-        AppendEntriesResponse::HigherVote(vote) => (3, None, Some((*vote).into())),
+pub fn encode_append_answer(answer: &AppendResult<ShardRaft>) -> Result<Bytes, MessageError> {
+    // A replica takes all entries of a request or none.
+    let (outcome, vote) = match answer {
+        Ok(_) => (0, None),
+        Err(AppendError::Conflict { .. }) => (2, None),
+        Err(AppendError::HigherVote(vote)) => (3, Some((*vote).into())),
     };
-    encode(&WireAppendAnswer { outcome, log, vote }, &[])
+    encode(&WireAppendAnswer { outcome, log: None, vote }, &[])
 }
 
-pub fn decode_append_answer(bytes: &Bytes) -> Result<AppendEntriesResponse<u64>, MessageError> {
+/// Decodes the answer to an append whose entries follow `prev` and end with `last`.
+pub fn decode_append_answer(
+    bytes: &Bytes,
+    prev: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult<ShardRaft>, MessageError> {
     let (answer, _): (WireAppendAnswer, _) = decode(bytes)?;
-    match (answer.outcome, answer.vote) {
-        (0, _) => Ok(AppendEntriesResponse::Success),
-        (1, _) => Ok(AppendEntriesResponse::PartialSuccess(answer.log.map(Into::into))),
-        (2, _) => Ok(AppendEntriesResponse::Conflict),
-        (3, Some(vote)) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
-        (other, _) => Err(MessageError::Damaged(format!("outcome {other} of an append"))),
+    match (answer.outcome, answer.vote, prev) {
+        (0, ..) => Ok(Ok(last)),
+        (2, _, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+        (3, Some(vote), _) => Ok(Err(AppendError::HigherVote(vote.into()))),
+        (other, ..) => Err(MessageError::Damaged(format!("outcome {other} of an append"))),
     }
 }
 
-pub fn encode_vote(rpc: &VoteRequest<u64>) -> Result<Bytes, MessageError> {
+pub fn encode_vote(rpc: &VoteRequest<ShardRaft>) -> Result<Bytes, MessageError> {
     encode(&WireVoteRequest { vote: rpc.vote.into(), last: rpc.last_log_id.map(Into::into) }, &[])
 }
 
-pub fn decode_vote(bytes: &Bytes) -> Result<VoteRequest<u64>, MessageError> {
+pub fn decode_vote(bytes: &Bytes) -> Result<VoteRequest<ShardRaft>, MessageError> {
     let (rpc, _): (WireVoteRequest, _) = decode(bytes)?;
-    Ok(VoteRequest { vote: rpc.vote.into(), last_log_id: rpc.last.map(Into::into) })
+    Ok(VoteRequest::new(rpc.vote.into(), rpc.last.map(Into::into)))
 }
 
-pub fn encode_vote_answer(answer: &VoteResponse<u64>) -> Result<Bytes, MessageError> {
+pub fn encode_vote_answer(answer: &VoteResponse<ShardRaft>) -> Result<Bytes, MessageError> {
     encode(
         &WireVoteAnswer {
             vote: answer.vote.into(),
@@ -265,7 +267,7 @@ pub fn encode_vote_answer(answer: &VoteResponse<u64>) -> Result<Bytes, MessageEr
     )
 }
 
-pub fn decode_vote_answer(bytes: &Bytes) -> Result<VoteResponse<u64>, MessageError> {
+pub fn decode_vote_answer(bytes: &Bytes) -> Result<VoteResponse<ShardRaft>, MessageError> {
     let (answer, _): (WireVoteAnswer, _) = decode(bytes)?;
     Ok(VoteResponse {
         vote: answer.vote.into(),
@@ -299,10 +301,7 @@ pub fn decode_voter_status(bytes: &Bytes) -> Result<VoterStatus, MessageError> {
     })
 }
 
-pub fn encode_snapshot(
-    vote: Vote<u64>,
-    snapshot: &Snapshot<ShardRaft>,
-) -> Result<Bytes, MessageError> {
+pub fn encode_snapshot(vote: Vote, snapshot: &Snapshot) -> Result<Bytes, MessageError> {
     let meta =
         serde_json::to_vec(&snapshot.meta).map_err(|e| MessageError::Damaged(e.to_string()))?;
     encode(
@@ -311,21 +310,21 @@ pub fn encode_snapshot(
     )
 }
 
-pub fn decode_snapshot(bytes: &Bytes) -> Result<(Vote<u64>, Snapshot<ShardRaft>), MessageError> {
+pub fn decode_snapshot(bytes: &Bytes) -> Result<(Vote, Snapshot), MessageError> {
     let (wire, _): (WireSnapshot, _) = decode(bytes)?;
-    let meta: SnapshotMeta<u64, Peer> =
+    let meta: SnapshotMeta =
         serde_json::from_slice(&wire.meta).map_err(|e| MessageError::Damaged(e.to_string()))?;
     Ok((
         wire.vote.into(),
-        Snapshot { meta, snapshot: Box::new(ShardSnapshot { manifest: wire.manifest.into() }) },
+        Snapshot { meta, snapshot: ShardSnapshot { manifest: wire.manifest.into() } },
     ))
 }
 
-pub fn encode_snapshot_answer(answer: &SnapshotResponse<u64>) -> Result<Bytes, MessageError> {
+pub fn encode_snapshot_answer(answer: &SnapshotResponse<ShardRaft>) -> Result<Bytes, MessageError> {
     encode(&WireVoteRequest { vote: answer.vote.into(), last: None }, &[])
 }
 
-pub fn decode_snapshot_answer(bytes: &Bytes) -> Result<SnapshotResponse<u64>, MessageError> {
+pub fn decode_snapshot_answer(bytes: &Bytes) -> Result<SnapshotResponse<ShardRaft>, MessageError> {
     let (answer, _): (WireVoteRequest, _) = decode(bytes)?;
     Ok(SnapshotResponse { vote: answer.vote.into() })
 }
@@ -347,10 +346,10 @@ pub struct VoterStatus {
 mod tests {
     use std::collections::BTreeMap;
 
-    use openraft::{Entry, EntryPayload};
+    use openraft::EntryPayload;
 
-    use super::super::super::Command;
     use super::*;
+    use crate::raft::{Command, Entry, Peer};
 
     fn append() -> AppendEntriesRequest<ShardRaft> {
         let members = BTreeMap::from([(7, Peer { address: "10.0.0.1:7071".to_owned() })]);
@@ -390,17 +389,17 @@ mod tests {
     #[test]
     fn answers_and_votes_read_back() {
         let vote = Vote::new(3, 9);
+        let (prev, last) = (codec::log_id(1, 2), Some(codec::log_id(1, 5)));
         for answer in [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::PartialSuccess(Some(codec::log_id(1, 2))),
-            AppendEntriesResponse::HigherVote(vote),
+            Ok(last),
+            Err(AppendError::Conflict { log_id: prev, hint: None }),
+            Err(AppendError::HigherVote(vote)),
         ] {
-            let read = decode_append_answer(&encode_append_answer(&answer).expect("encodes"))
-                .expect("own bytes");
+            let bytes = encode_append_answer(&answer).expect("encodes");
+            let read = decode_append_answer(&bytes, Some(prev), last).expect("own bytes");
             assert_eq!(read, answer);
         }
-        let request = VoteRequest::new(Vote::default(), Some(codec::log_id(1, 2)));
+        let request = VoteRequest::new(vote_for(4, None), Some(codec::log_id(1, 2)));
         assert_eq!(
             decode_vote(&encode_vote(&request).expect("encodes")).expect("own bytes"),
             request
@@ -425,11 +424,10 @@ mod tests {
         let meta = SnapshotMeta {
             last_log_id: Some(codec::log_id(1, 2)),
             last_membership: Default::default(),
-            snapshot_id: "1-2".to_owned(),
         };
         let snapshot = Snapshot {
             meta,
-            snapshot: Box::new(ShardSnapshot { manifest: Bytes::from_static(b"manifest") }),
+            snapshot: ShardSnapshot { manifest: Bytes::from_static(b"manifest") },
         };
         let (its_vote, read) = decode_snapshot(&encode_snapshot(vote, &snapshot).expect("encodes"))
             .expect("own bytes");

@@ -5,12 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use openraft::error::{Fatal, RaftError};
-use openraft::raft::AppendEntriesResponse;
 use tallymesh_peer::{NodeId, Refusal, RefusalCode, Request, RpcKind};
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
-use tokio::time::Instant;
 
 use super::Voter;
 use super::message::{self, MessageError};
@@ -18,9 +15,6 @@ use crate::raft::{LogId, ReplicaRuntime};
 
 /// Time limit for holding back the answer to entries that are committed already.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Time between checks meanwhile. A watch wakes its waiters in random order, which the simulation
-/// could not repeat.
-const APPLY_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Fetches the files of a snapshot from the node that announced it.
 pub trait SnapshotFetch: Send + Sync + 'static {
@@ -117,10 +111,8 @@ impl ReplicaServer {
     /// Slows the leader down to the pace at which this replica applies entries. Otherwise all that
     /// it has missed would pile up in memory, and it would seem to have caught up too early.
     async fn wait_until_applied(&self, entry: Option<LogId>) {
-        let (metrics, until) = (self.voter.raft().metrics(), Instant::now() + APPLY_WAIT_MAX);
-        while metrics.borrow().last_applied < entry && Instant::now() < until {
-            tokio::time::sleep(APPLY_CHECK_INTERVAL).await;
-        }
+        let wait = self.voter.raft().wait(Some(APPLY_WAIT_MAX));
+        let _ = wait.metrics(|m| m.last_applied >= entry, "catching up").await;
     }
 
     /// Answers a request of kind `Vote`, `Standing`, `AppendEntries` or `InstallSnapshot`. `fetch`
@@ -142,14 +134,11 @@ impl ReplicaServer {
                     let newest = replica.metrics().borrow().vote;
                     rpc.vote = if newest > rpc.vote { newest } else { rpc.vote };
                 });
-                let (matched, committed) = (
-                    rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
-                    rpc.leader_commit,
-                );
+                let (matched, committed) = (rpc.last_log_id(), rpc.leader_commit);
                 let is_catching_up = !rpc.entries.is_empty() && matched < committed;
                 let before = rpc.prev_log_id;
                 let answer = replica.append_entries(rpc).await.map_err(stopped)?;
-                if matches!(answer, AppendEntriesResponse::Success) {
+                if answer.is_ok() {
                     voter.on_appended(matched, committed);
                     if is_catching_up {
                         self.wait_until_applied(before).await;
@@ -166,7 +155,7 @@ impl ReplicaServer {
                 let rpc = message::decode_vote(&request.body).map_err(invalid)?;
                 let answer = match voter.refusal_for(&rpc).await {
                     Some(refusal) => refusal,
-                    None => replica.vote(rpc).await.map_err(stopped)?,
+                    None => replica.vote(voter.without_own_lease(rpc)).await.map_err(stopped)?,
                 };
                 message::encode_vote_answer(&answer).map_err(invalid)
             }
@@ -185,10 +174,7 @@ impl ReplicaServer {
                 let installed = installed.await.map_err(|e| {
                     Refusal::new(RefusalCode::Failed, format!("installing a snapshot: {e}"))
                 })?;
-                message::encode_snapshot_answer(
-                    &installed.map_err(|e| stopped(RaftError::Fatal(e)))?,
-                )
-                .map_err(invalid)
+                message::encode_snapshot_answer(&installed.map_err(stopped)?).map_err(invalid)
             }
             other => Err(Refusal::new(
                 RefusalCode::Unknown,
@@ -202,12 +188,6 @@ fn invalid(error: MessageError) -> Refusal {
     Refusal::new(RefusalCode::Invalid, error.to_string())
 }
 
-fn stopped(error: RaftError<u64>) -> Refusal {
-    let detail = match error {
-        RaftError::Fatal(fatal @ (Fatal::StorageError(_) | Fatal::Panicked | Fatal::Stopped)) => {
-            fatal.to_string()
-        }
-        RaftError::APIError(infallible) => match infallible {},
-    };
-    Refusal::new(RefusalCode::Stopped, detail)
+fn stopped(error: impl ToString) -> Refusal {
+    Refusal::new(RefusalCode::Stopped, error.to_string())
 }

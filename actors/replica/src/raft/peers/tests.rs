@@ -121,9 +121,6 @@ impl Node {
             None => RaftReplica::join(open, networks).await,
         };
         let replica = replica.expect("replica");
-        // Automatic elections are off, as in a cluster, where the failure detector decides which
-        // replica starts an election.
-        replica.raft().runtime_config().elect(false);
         let server = ReplicaServer::new(replica.voter(Arc::new(peers.clone())));
         let fetches = Fetches::default();
         peers.listen(Arc::new(Answers(server, fetches.clone())));
@@ -191,9 +188,7 @@ fn meet(nodes: &[Node]) {
 }
 
 /// Returns the leader. If there is none, one replica starts an election, as the failure detector
-/// would make it do. openraft's own timeouts are drawn only once per replica, so two replicas with
-/// nearly the same timeout would split the vote in every term. The replica with the longest log
-/// starts the election, because no other replica refuses it.
+/// would make it do. That is the one with the longest log, because no other replica refuses it.
 async fn leader<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> &'a Node {
     let nodes: Vec<&Node> = nodes.into_iter().collect();
     let found = async {
@@ -334,68 +329,6 @@ async fn entry_far_larger_than_a_frame_is_replicated_without_an_election() {
     }
 }
 
-/// Answers appends only when told to, and everything else at once.
-struct Slow {
-    appends: parking_lot::Mutex<Vec<tokio::sync::oneshot::Sender<()>>>,
-    sent: parking_lot::Mutex<Vec<(Lane, usize)>>,
-}
-
-impl ReplicaChannel for Slow {
-    fn call(
-        &self,
-        _member: u64,
-        rpc: Rpc,
-        _deadline: Instant,
-    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        self.sent.lock().push((rpc.lane, rpc.body.len()));
-        let (answered, wait) = tokio::sync::oneshot::channel();
-        if rpc.lane == Lane::Normal {
-            self.appends.lock().push(answered);
-        } else {
-            let _ = answered.send(());
-        }
-        async move {
-            let _ = wait.await;
-            Ok(message::encode_append_answer(&AppendEntriesResponse::Success).expect("encodes"))
-        }
-        .boxed()
-    }
-
-    fn given_bytes(&self, _member: u64, _shard: ShardId) -> u64 {
-        0
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn append_slower_than_the_heartbeat_interval_is_sent_once_with_heartbeats_in_between() {
-    use openraft::{Entry, EntryPayload};
-
-    let slow = Arc::new(Slow { appends: Default::default(), sent: Default::default() });
-    let mut network = PeerNetworks::new(slow.clone(), SHARD).new_client(2, &Peer::default()).await;
-    let rpc = |index: u64| AppendEntriesRequest::<ShardRaft> {
-        vote: Vote::new_committed(1, 1),
-        prev_log_id: Some(codec::log_id(1, index - 1)),
-        entries: vec![Entry { log_id: codec::log_id(1, index), payload: EntryPayload::Blank }],
-        leader_commit: None,
-    };
-    let ttl = Duration::from_millis(250);
-    for _ in 0..4 {
-        // openraft drops the future at its deadline, too.
-        let attempt =
-            tokio::time::timeout(ttl, network.append_entries(rpc(5), RPCOption::new(ttl))).await;
-        assert!(attempt.is_err());
-    }
-    let lanes: Vec<Lane> = slow.sent.lock().iter().map(|(lane, _)| *lane).collect();
-    assert_eq!(lanes, [Lane::Normal, Lane::Urgent, Lane::Urgent, Lane::Urgent]);
-    slow.appends.lock().pop().expect("one").send(()).expect("it is waited for");
-    assert_eq!(
-        network.append_entries(rpc(5), RPCOption::new(ttl)).await.expect("answered"),
-        AppendEntriesResponse::Success
-    );
-    let next = tokio::time::timeout(ttl, network.append_entries(rpc(6), RPCOption::new(ttl))).await;
-    assert!(next.is_err() && slow.appends.lock().len() == 1, "another append is sent");
-}
-
 /// Sends a request to the server, as another replica would.
 async fn asked(server: &ReplicaServer, kind: RpcKind, body: Bytes) -> Result<Bytes, Refusal> {
     asked_with(server, &NoFetch, kind, body).await
@@ -423,10 +356,7 @@ async fn replica_that_lags_reports_how_far_its_leader_has_committed() {
 
     let node = Node::start(9).await;
     let server = ReplicaServer::new(node.replica.voter(Arc::new(node.peers.clone())));
-    let members = Membership::new(
-        vec![[7, 9].into()],
-        BTreeMap::from([(7, Peer::default()), (9, Peer::default())]),
-    );
+    let members = Membership::from(BTreeMap::from([(7, Peer::default()), (9, Peer::default())]));
     let first = Entry { log_id: codec::log_id(0, 0), payload: EntryPayload::Membership(members) };
     let append = AppendEntriesRequest::<ShardRaft> {
         vote: Vote::new_committed(6, 7),

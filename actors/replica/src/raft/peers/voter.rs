@@ -24,8 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::{LeaderId, Raft, Vote};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tallymesh_peer::{Lane, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
@@ -34,8 +33,9 @@ use tokio::time::Instant;
 
 use super::message::VoterStatus;
 use super::{ReplicaChannel, message};
+use crate::raft::log::codec::log_id;
 use crate::raft::log::end::LogEnd;
-use crate::raft::{LogId, ShardRaft, VoteThreshold};
+use crate::raft::{LogId, Raft, ShardRaft, Vote, VoteThreshold, candidate_of, vote_for};
 
 /// After all voters were restarted, a replica waits up to this long before the first election, so
 /// that unreachable voters can come back and a replica with a longer log can start the election
@@ -84,12 +84,12 @@ impl VoterReports {
     /// with `last`. `refused` is how long the replica has been refusing votes.
     fn may_vote(
         &self,
-        vote: &Vote<u64>,
+        vote: &Vote,
         last: Option<LogId>,
         refused: Duration,
     ) -> Result<(), ElectionRefusal> {
         self.compare(last, refused)?;
-        let (term, candidate) = (vote.leader_id.term, vote.leader_id.voted_for);
+        let (term, candidate) = (vote.leader_id.term, candidate_of(vote));
         let is_new = |its: &VoterStatus| {
             its.term < term
                 || its.term == term && (its.voted_for.is_none() || its.voted_for == candidate)
@@ -115,7 +115,7 @@ pub struct Voter(Arc<Inner>);
 struct Inner {
     me: u64,
     shard: ShardId,
-    raft: Raft<ShardRaft>,
+    raft: Raft,
     end: LogEnd,
     vote_threshold: Option<VoteThreshold>,
     channel: Arc<dyn ReplicaChannel>,
@@ -129,7 +129,7 @@ struct Inner {
 impl Voter {
     pub fn new(
         me: u64,
-        raft: Raft<ShardRaft>,
+        raft: Raft,
         end: LogEnd,
         vote_threshold: Option<VoteThreshold>,
         channel: Arc<dyn ReplicaChannel>,
@@ -149,7 +149,7 @@ impl Voter {
         }))
     }
 
-    pub(super) fn raft(&self) -> &Raft<ShardRaft> {
+    pub(super) fn raft(&self) -> &Raft {
         &self.0.raft
     }
 
@@ -169,12 +169,11 @@ impl Voter {
             let above = reports.may_campaign(&mine, waited)?;
             if above > mine.term {
                 // openraft starts the election in the term after the newest one that it knows.
-                let leader_id = LeaderId { term: above, voted_for: None };
-                record_vote(&self.0.raft, Vote { leader_id, committed: false }).await;
+                record_vote(&self.0.raft, vote_for(above, None)).await;
             }
         }
         // An error means that the group has ended.
-        let _ = self.0.raft.trigger().elect().await;
+        let _ = self.0.raft.trigger().elect(false).await;
         Ok(())
     }
 
@@ -182,13 +181,13 @@ impl Voter {
     /// Raft's usual rules decide.
     pub(super) async fn refusal_for(
         &self,
-        request: &VoteRequest<u64>,
-    ) -> Option<VoteResponse<u64>> {
+        request: &VoteRequest<ShardRaft>,
+    ) -> Option<VoteResponse<ShardRaft>> {
         fail_point!(DoubtIgnored => return None);
         if self.is_confirmed() {
             return None;
         }
-        let reports = self.ask_others(request.vote.leader_id.voted_for).await;
+        let reports = self.ask_others(candidate_of(&request.vote)).await;
         let refused = self.0.refusing.lock().map_or(Duration::ZERO, |since| since.elapsed());
         let refusal = reports.may_vote(&request.vote, request.last_log_id, refused).err()?;
         if refusal == ElectionRefusal::ShorterLog {
@@ -196,7 +195,7 @@ impl Voter {
         }
         tracing::info!(
             shard = %self.0.shard,
-            candidate = ?request.vote.leader_id.voted_for,
+            candidate = request.vote.leader_id.voted_for,
             term = request.vote.leader_id.term,
             %refusal,
             "refused to vote"
@@ -205,9 +204,26 @@ impl Voter {
         // would themselves.
         let newest =
             reports.statuses.values().max_by_key(|its| its.term).copied().unwrap_or_default();
-        let leader_id = LeaderId { term: newest.term, voted_for: newest.voted_for };
         let last = reports.statuses.values().map(|its| its.last).max().flatten();
-        Some(VoteResponse::new(Vote { leader_id, committed: false }, last, false))
+        Some(VoteResponse::new(vote_for(newest.term, newest.voted_for), last, false))
+    }
+
+    /// Lets a leader vote for a successor, which openraft refuses while a majority follows it.
+    /// Members only campaign when they were asked to or a majority has lost the leader, and their
+    /// term would depose it anyway. No read relies on the lease.
+    pub(super) fn without_own_lease(
+        &self,
+        request: VoteRequest<ShardRaft>,
+    ) -> VoteRequest<ShardRaft> {
+        VoteRequest { leadership_transfer_from: self.won_vote(), ..request }
+    }
+
+    /// The current vote, if this replica has won it. A stored vote is never read as committed, so
+    /// it was elected after it started. Nobody is elected in term 0, which founds the group.
+    fn won_vote(&self) -> Option<Vote> {
+        let vote = self.0.raft.metrics().borrow().vote;
+        let is_won = vote.committed && vote.leader_id.term > 0;
+        (is_won && vote.leader_id.voted_for == self.0.me).then_some(vote)
     }
 
     /// Called after an append from the leader was accepted, when the log equals the leader's up to
@@ -233,7 +249,7 @@ impl Voter {
         let last = self.0.end.last().unwrap_or_default().max(applied);
         VoterStatus {
             term: vote.leader_id.term,
-            voted_for: vote.leader_id.voted_for,
+            voted_for: candidate_of(&vote),
             last,
             committed: applied,
             is_confirmed,
@@ -250,10 +266,7 @@ impl Voter {
         if self.0.is_confirmed.load(Ordering::Acquire) {
             return true;
         }
-        // A stored vote is never read as committed, so a committed vote for this replica means that
-        // it was elected after it started.
-        let vote = self.0.raft.metrics().borrow().vote;
-        let has_led = vote.committed && vote.leader_id.voted_for == Some(self.0.me);
+        let has_led = self.won_vote().is_some();
         if has_led {
             self.0.is_confirmed.store(true, Ordering::Release);
         }
@@ -291,7 +304,7 @@ impl Voter {
     /// Deletes entries that come before the end of a leader's snapshot but have a later term. They
     /// cannot be committed. openraft keeps them until it purges, and after a crash before that, the
     /// log could never continue.
-    pub(super) async fn truncate_for_snapshot(&self, vote: Vote<u64>, last: Option<LogId>) {
+    pub(super) async fn truncate_for_snapshot(&self, vote: Vote, last: Option<LogId>) {
         let Some(last) = last else { return };
         // An unreadable entry must not hold up the snapshot that replaces it.
         let Ok(Some(index)) = self.0.end.first_of_later_term(last) else { return };
@@ -308,17 +321,12 @@ impl Voter {
 }
 
 /// Makes a replica record a vote of a later term durably. Returns whether it did.
-pub(crate) async fn record_vote(raft: &Raft<ShardRaft>, vote: Vote<u64>) -> bool {
-    // A replica records the vote of a message before anything else. The message itself has no
-    // effect, because no replica has the entry that it claims to follow.
-    let nowhere = crate::raft::log::codec::log_id(vote.leader_id.term, u64::MAX);
-    let note = AppendEntriesRequest {
-        vote,
-        prev_log_id: Some(nowhere),
-        entries: Vec::new(),
-        leader_commit: None,
-    };
-    matches!(raft.append_entries(note).await, Ok(AppendEntriesResponse::Conflict))
+pub(crate) async fn record_vote(raft: &Raft, vote: Vote) -> bool {
+    // This is a request for the vote that neither a lease nor a longer log can stop.
+    let Ok(current) = raft.with_raft_state(|state| *state.vote_ref()).await else { return false };
+    let last_log_id = Some(log_id(u64::MAX, u64::MAX));
+    let request = VoteRequest { vote, last_log_id, leadership_transfer_from: Some(current) };
+    raft.vote(request).await.is_ok_and(|answer| answer.vote_granted)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::storage::{RaftLogReader, RaftLogStorage};
+use openraft::storage::RaftLogReader;
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::SimDisk;
 use tallymesh_storage::wal::{WalOptions, WalWriter};
@@ -43,14 +43,14 @@ fn force(wal: &Wal, writer: &mut WalWriter, commands: usize) {
 type Read = (u64, u64, Vec<u64>);
 
 /// Returns the entries starting at index `from`, as openraft reads them, and the vote.
-fn read(wal: &Wal, from: u64) -> (Vec<Read>, Vote<u64>) {
+fn read(wal: &Wal, from: u64) -> (Vec<Read>, Vote) {
     let (_, durable) = DurableIndex::new(None);
     let mut log =
         LogStore::open(wal.clone(), SHARD, durable, StopReason::new(SHARD)).expect("opens");
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
     runtime.block_on(async {
         let entries = log.try_get_log_entries(from..).await.expect("reads");
-        let voters = |entry: &Entry<_>| match &entry.payload {
+        let voters = |entry: &Entry| match &entry.payload {
             EntryPayload::Membership(membership) => membership.voter_ids().collect(),
             _ => Vec::new(),
         };

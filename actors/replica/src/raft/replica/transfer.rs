@@ -1,7 +1,7 @@
 //! The old leader's part in a leadership transfer: nothing may be added to its log. A target that
 //! lacks even one entry loses its election, and its higher term still deposes the leader.
 
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::RaftReplica;
@@ -13,10 +13,10 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// Calls `propose` unless the log is closed, and keeps it open meanwhile.
-    pub fn if_open<T>(&self, propose: impl FnOnce() -> T) -> Option<T> {
-        let is_closed = self.is_log_closed.read();
-        (!*is_closed).then(propose)
+    /// Keeps the log open until the result is dropped. `None` if it is closed.
+    pub fn keep_log_open(&self) -> Option<RwLockReadGuard<'_, bool>> {
+        // The lock is only written to close the log or to open it again, so there is no need to wait.
+        self.is_log_closed.try_read().filter(|is_closed| !**is_closed)
     }
 }
 

@@ -264,7 +264,7 @@ async fn lost_log_writer_fails_pending_commands() {
 #[test]
 fn commands_have_the_same_encoding_as_with_openraft() {
     let command = encode_tick(77);
-    let entry = Entry::<ShardRaft> {
+    let entry = Entry {
         log_id: codec::log_id(3, 9),
         payload: EntryPayload::Normal(Command(command.clone())),
     };

@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::{Snapshot, SnapshotMeta};
 use parking_lot::Mutex;
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::files::ShardFiles;
@@ -14,7 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use super::OpenState;
 use super::daily_checksum::DailyChecksum;
-use crate::raft::{Blocking, LogEnd, ShardRaft, SnapshotPosition, StopReason};
+use crate::raft::{Blocking, LogEnd, Snapshot, SnapshotMeta, SnapshotPosition, StopReason};
 
 /// Tells whether all members of the cluster read a log format at the moment.
 pub type AllRead = Arc<dyn Fn(u16) -> bool + Send + Sync>;
@@ -28,16 +27,12 @@ pub struct ShardSnapshot {
 
 impl ShardSnapshot {
     /// Describes to Raft the snapshot that ends at `position`.
-    pub fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot<ShardRaft> {
-        let snapshot_id = position
-            .last_log_id
-            .map_or_else(|| "empty".to_owned(), |id| format!("{}-{}", id.leader_id.term, id.index));
+    pub fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot {
         let meta = SnapshotMeta {
             last_log_id: position.last_log_id,
             last_membership: position.membership.clone(),
-            snapshot_id,
         };
-        Snapshot { meta, snapshot: Box::new(Self { manifest }) }
+        Snapshot { meta, snapshot: Self { manifest } }
     }
 }
 
@@ -83,7 +78,7 @@ pub struct Snapshots {
     /// See [`Self::release_log`].
     released: Mutex<Option<u64>>,
     purge_due: Notify,
-    pub(super) current: Mutex<Option<Snapshot<ShardRaft>>>,
+    pub(super) current: Mutex<Option<Snapshot>>,
     gauges: Mutex<SnapshotGauges>,
     /// Set from a failed snapshot until the next one that succeeds.
     postponed: Mutex<Option<Postponed>>,
@@ -157,7 +152,7 @@ impl Snapshots {
         position: &SnapshotPosition,
         manifest: Bytes,
         gauges: SnapshotGauges,
-    ) -> Snapshot<ShardRaft> {
+    ) -> Snapshot {
         let snapshot = ShardSnapshot::describe(position, manifest);
         *self.current.lock() = Some(snapshot.clone());
         *self.postponed.lock() = None;
@@ -200,7 +195,7 @@ impl Snapshots {
     }
 
     /// The newest durable snapshot, or an empty one.
-    pub(super) fn newest(&self) -> Snapshot<ShardRaft> {
+    pub(super) fn newest(&self) -> Snapshot {
         self.current
             .lock()
             .clone()

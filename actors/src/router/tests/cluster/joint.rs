@@ -72,8 +72,8 @@ async fn two_of_four_voters_elect_a_leader_if_they_are_most_of_both_sets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_voters_can_be_recovered_if_they_lack_a_majority_of_one_set() {
-    let nodes = interrupted(|leader, [a, _]| [leader, a].into()).await;
+async fn two_of_four_voters_can_be_recovered_if_they_lack_a_majority_of_one_set() {
+    let nodes = interrupted(|leader, [a, _]| [leader, a, ABSENT].into()).await;
     until("the metadata is led", || nodes.iter().all(|node| node.1.can_decide().is_ok())).await;
     let (_, best, _) = nodes.iter().max_by_key(|node| group_on(node).last_log_index).expect("two");
     assert!(best.cluster_view().await.shards[0].joint.is_some());

@@ -3,11 +3,8 @@
 use std::sync::atomic::AtomicU64;
 
 use futures::FutureExt;
-use openraft::ChangeMembers;
 use tallymesh_cluster::meta::audit::Author;
-use tallymesh_cluster::meta::group::MetaStorage;
 use tallymesh_protocol::shard_settings::IdAging;
-use tallymesh_replica::raft::{Alone, Peer};
 use tallymesh_replica::replicator::ReplicatorError;
 
 use super::*;
@@ -134,51 +131,18 @@ async fn the_loss_of_a_recovery_reaches_back_to_an_import_that_was_under_way() {
 async fn retries_do_not_grow_the_metadata_log_without_end() {
     let (router, cluster, _dir) = survivor().await;
     let meta = cluster.meta().expect("a member");
-    for attempt in 0..u32::MAX {
-        let command = MetaCommand::EvictRawEvents { before_ms: 0 };
-        let proposed = meta.propose(command, Duration::from_millis(10)).await;
-        let why = proposed.expect_err("there is no majority").to_string();
-        if why.contains("earlier changes are still waiting") {
-            break;
+    let logged = || RaftReplica::group_of(&meta.raft()).last_log_index;
+    let (began, mut before) = (logged(), None);
+    // The survivor still leads, and takes proposals until its lease has expired.
+    while before.replace(logged()) != Some(logged()) {
+        for _ in 0..20 {
+            let command = MetaCommand::EvictRawEvents { before_ms: 0 };
+            let proposed = meta.propose(command, Duration::from_millis(10)).await;
+            assert_eq!(proposed, Err(ReplicatorError::NoQuorum));
         }
-        assert!(attempt < 2_000, "the log takes more and more: {why}");
+        assert!(logged() < began + 2_000, "the log takes more and more");
     }
     router.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_burst_of_metadata_changes_is_refused_only_after_one_has_timed_out() {
-    // The group runs without a node, whose own proposals might time out.
-    let dir = tempfile::tempdir().expect("a directory");
-    let options = options(Arc::new(RealDisk), Arc::new(SystemClock::new()), dir.path(), 1);
-    let (supervisor, blocking) = (Supervisor::start("node"), Blocking::Threads);
-    let (local, _log) =
-        LocalShards::open(options.local(blocking, 1 << 20), &supervisor).expect("a log");
-    let (files, wal) = (local.top_files().clone(), local.log().clone());
-    let storage = MetaStorage { files, wal, blocking };
-    let meta = MetaGroup::open(1, storage, Alone).await.expect("opens");
-    let voter = |member: u64| BTreeMap::from([(member, Peer::default())]);
-    meta.initialize(voter(1)).await.expect("initializes");
-    until("it leads", || meta.leads()).await;
-    let propose = |wait| meta.propose(MetaCommand::EvictRawEvents { before_ms: 0 }, wait);
-    assert!(propose(PATIENCE).await.is_ok());
-
-    // A second voter that never answers keeps the burst undecided. One poll submits a change.
-    let raft = meta.raft();
-    let adding = raft.change_membership(ChangeMembers::AddVoters(voter(2)), true);
-    assert!(adding.now_or_never().is_none());
-    for _ in 0..100 {
-        assert_eq!(propose(PATIENCE).now_or_never(), None);
-    }
-    let logged = || RaftReplica::group_of(&raft).last_log_index;
-    until("the burst is in the log", || logged() > meta.applied_index() + 100).await;
-
-    assert_eq!(propose(Duration::ZERO).await, Err(ReplicatorError::NoQuorum));
-    let why = propose(Duration::ZERO).await.expect_err("is refused").to_string();
-    assert!(why.contains("earlier changes are still waiting"), "{why}");
-    local.shutdown(&supervisor, &|_| true).await;
-    meta.shutdown().await;
-    supervisor.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,13 +1,13 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use openraft::Vote;
 use tallymesh_storage::clock::SystemClock;
 use tallymesh_storage::disk::{PowerCut, SimDisk, Unsynced};
 use tallymesh_storage::files::ImmutableFiles;
 use tallymesh_storage::wal::{LogEntry, WalOptions, WalWriter};
 
 use super::*;
+use crate::raft::Vote;
 
 const SHARD: ShardId = ShardId(3);
 const DIR: &str = "/shards/3";
@@ -32,7 +32,7 @@ fn entry(term: u64, index: u64) -> LogEntry {
     }
 }
 
-fn vote() -> Vote<u64> {
+fn vote() -> Vote {
     Vote::new_committed(6, 2)
 }
 

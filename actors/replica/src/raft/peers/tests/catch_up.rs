@@ -93,6 +93,24 @@ async fn follower_takes_missed_entries_no_faster_than_it_applies_them() {
     join_all(nodes.iter().map(Node::end)).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn slow_follower_that_keeps_answering_does_not_hold_the_log_beyond_the_limit() {
+    let nodes = cluster_with(3, Some(LIMITS)).await;
+    let (leader, follower) = lose_a_follower(&nodes).await;
+    write_and_save(leader, 200).await;
+    // From now on it answers each append after five seconds, so the rest would take it minutes.
+    let held = hold_state(follower);
+    meet(&nodes);
+    let wait = follower.replica.raft().wait(Some(TIMEOUT));
+    wait.log_index_at_least(Some(50), "appended").await.expect("in time");
+    let last = write_and_save(leader, 3_000).await;
+    assert!(is_purged(leader, last, TIMEOUT).await);
+    drop(held);
+    reach(follower, last).await;
+    assert_eq!(*follower.fetches.count.borrow(), 1);
+    join_all(nodes.iter().map(Node::end)).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_whose_log_is_no_longer_purged_asks_to_be_reopened() {
     let node = Node::start_with(1, Some(LIMITS)).await;

@@ -2,6 +2,43 @@
 
 use super::*;
 
+/// The request is an ordinary one, as the builds with openraft 0.9 send it too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_a_majority_follows_votes_for_a_successor_with_its_whole_log() {
+    let nodes = cluster().await;
+    let all: Vec<&Node> = nodes.iter().collect();
+    let last = write(&all, &encode_tick(1)).await.index;
+    let old = leader(all.iter().copied()).await;
+    let term = old.replica.leadership().term;
+    let target = nodes.iter().find(|node| node.id != old.id).expect("a follower").id.member();
+    let server = ReplicaServer::new(old.replica.voter(Arc::new(old.peers.clone())));
+    for (index, is_granted) in [(last - 1, false), (last, true)] {
+        let request =
+            VoteRequest::new(Vote::new(term + 1, target), Some(codec::log_id(term, index)));
+        let request = message::encode_vote(&request).expect("encodes");
+        let answer = asked(&server, RpcKind::Vote, request).await.expect("answers");
+        let answer = message::decode_vote_answer(&answer).expect("an answer");
+        assert_eq!(answer.vote_granted, is_granted, "with {index} of {last} entries");
+    }
+    for node in &nodes {
+        node.end().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_that_only_recorded_a_term_votes_for_nobody_in_it_but_follows_its_leader() {
+    let node = Node::start(9).await;
+    let raft = node.replica.raft();
+    assert!(voter::record_vote(raft, crate::raft::vote_for(5, None)).await);
+    let answer = raft.vote(VoteRequest::new(Vote::new(5, 7), None)).await.expect("answers");
+    assert!(!answer.vote_granted);
+    let vote = Vote::new_committed(5, 7);
+    let heartbeat =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    assert_eq!(raft.append_entries(heartbeat).await.expect("runs"), Ok(None));
+    node.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_target_of_five_leads_the_next_term_once_the_voters_released_their_leases() {
     let nodes = cluster_of(5).await;
@@ -17,10 +54,8 @@ async fn transfer_target_of_five_leads_the_next_term_once_the_voters_released_th
     let others: Vec<&Node> = followers.collect();
 
     // The followers still hear their leader, so they refuse to vote for anyone.
-    let ask = VoteRequest {
-        vote: Vote::new(term + 1, target.id.member()),
-        last_log_id: Some(codec::log_id(term, last)),
-    };
+    let ask =
+        VoteRequest::new(Vote::new(term + 1, target.id.member()), Some(codec::log_id(term, last)));
     assert!(
         !others[0].replica.raft().vote(ask.clone()).await.expect("answers").vote_granted,
         "the lease"
@@ -73,12 +108,12 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
     let stop = StopReason::new(SHARD);
     let log = LogStore::open(opened.wal, SHARD, covered, stop.clone()).expect("store");
     let state = open_state(disk, Path::new("/state"), durable, Blocking::Threads);
-    let slow = Arc::new(Slow { appends: Default::default(), sent: Default::default() });
+    let others = Arc::new(Refusing);
     let open = OpenReplica { node: 9, shard: SHARD, log, state, stop };
-    let networks = PeerNetworks::new(slow.clone(), SHARD);
+    let networks = PeerNetworks::new(others.clone(), SHARD);
     let replica =
         RaftReplica::join_cluster(open, networks, CatchUpLimits::default()).await.expect("replica");
-    let server = ReplicaServer::new(replica.voter(slow));
+    let server = ReplicaServer::new(replica.voter(others));
 
     // Member 8 lags behind, and does not know about the other members.
     let candidate = VoteRequest::new(Vote::new(8, 8), Some(codec::log_id(4, 1)));
@@ -88,7 +123,7 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
     assert!(refused.detail.contains("does not vote"), "{refused}");
 
     let nodes: BTreeMap<u64, Peer> = [7, 8, 9].map(|member| (member, Peer::default())).into();
-    let members = Membership::new(vec![[7, 8, 9].into()], nodes);
+    let members = Membership::from(nodes);
     let entry = |index: u64| Entry {
         log_id: codec::log_id(if index == 0 { 0 } else { 5 }, index),
         payload: if index == 0 {
@@ -110,7 +145,7 @@ async fn removed_replica_takes_no_part_in_elections_until_its_log_is_restored() 
     };
     asked(&server, RpcKind::AppendEntries, append(0..2)).await.expect("taken");
     // openraft updates its metrics shortly after it answers.
-    let knows = |metrics: &openraft::RaftMetrics<u64, Peer>| {
+    let knows = |metrics: &crate::raft::Metrics| {
         metrics.membership_config.voter_ids().any(|member| member == 9)
     };
     replica

@@ -1,6 +1,7 @@
 //! Snapshots for followers that are too far behind: how they are sent and installed.
 
 use super::*;
+use crate::raft::LogId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_that_needs_truncated_entries_gets_a_snapshot() {
@@ -84,7 +85,7 @@ async fn send_snapshot(byte_every: Duration, answers_after: Option<Duration>) ->
     });
     let mut network =
         PeerNetworks::new(receiver.clone(), SHARD).new_client(2, &Peer::default()).await;
-    let snapshot = Snapshot { meta: Default::default(), snapshot: Box::default() };
+    let snapshot = Snapshot { meta: Default::default(), snapshot: Default::default() };
     let ttl = RPCOption::new(Duration::from_millis(250));
     let sent = network
         .full_snapshot(Vote::new_committed(1, 1), snapshot, futures::future::pending(), ttl)
@@ -144,7 +145,7 @@ async fn leader_learns_that_its_snapshot_files_are_damaged() {
         (NotFetched::Failed("it went away".into()), false),
     ] {
         let networks = PeerNetworks::new(Arc::new(Refuses(why)), SHARD);
-        let snapshot = Snapshot { meta: Default::default(), snapshot: Box::default() };
+        let snapshot = Snapshot { meta: Default::default(), snapshot: Default::default() };
         let (mut network, ttl) =
             (networks.clone().new_client(2, &Peer::default()).await, RPCOption::new(TIMEOUT));
         let sent = network
@@ -207,7 +208,7 @@ async fn shorter_log_of_a_later_term_is_truncated_before_a_snapshot_is_installed
 
     let id = codec::log_id;
     let members = BTreeMap::from([7, 8, 9].map(|member| (member, Peer::default())));
-    let members = Membership::new(vec![[7, 8, 9].into()], members);
+    let members = Membership::from(members);
     // Sends a whole log, given the term of each entry.
     let send = async |node: &Node, term: u64, terms: &[u64], leader_commit: Option<LogId>| {
         let entries = terms.iter().zip(0..).map(|(term, index)| Entry {
@@ -224,7 +225,7 @@ async fn shorter_log_of_a_later_term_is_truncated_before_a_snapshot_is_installed
             leader_commit,
         };
         let answer = node.replica.raft().append_entries(append).await.expect("runs");
-        assert_eq!(answer, AppendEntriesResponse::Success);
+        assert!(answer.is_ok(), "{answer:?}");
     };
     let (source, node) = (Node::start(8).await, Node::start(9).await);
     send(&node, 3, &[0, 2, 3, 3], None).await;
