@@ -33,8 +33,7 @@ pub use replica::{
 pub use runtime::ReplicaRuntime;
 pub use single_node::SingleNodeReplica;
 pub use state_machine::{
-    AllRead, Deferral, OpenState, ShardSnapshot, SharedState, SnapshotGauges, Snapshots,
-    StateMachine,
+    AllRead, Deferral, OpenState, SharedState, SnapshotGauges, Snapshots, StateMachine,
 };
 pub use stop::StopReason;
 
@@ -92,6 +91,24 @@ impl fmt::Debug for Command {
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
+    }
+}
+
+/// A snapshot as Raft transfers it: only the manifest. The files that it names are fetched
+/// separately, and are in the receiver's directory before the snapshot is installed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShardSnapshot {
+    pub manifest: Bytes,
+}
+
+impl ShardSnapshot {
+    /// Describes to Raft the snapshot that ends at `position`.
+    pub fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot {
+        let meta = SnapshotMeta {
+            last_log_id: position.last_log_id,
+            last_membership: position.membership.clone(),
+        };
+        Snapshot { meta, snapshot: Self { manifest } }
     }
 }
 

@@ -20,11 +20,12 @@ use tokio::sync::watch;
 use super::blocking::Blocking;
 use super::runtime::{self, ChangedBy, StateChange};
 use super::{
-    Entry, LogId, Machine, Membership, Snapshot, SnapshotMeta, SnapshotPosition, StopReason,
+    Entry, LogId, Machine, Membership, ShardSnapshot, Snapshot, SnapshotMeta, SnapshotPosition,
+    StopReason,
 };
 use crate::append::AppendError;
 use crate::replicator::Committed;
-pub use snapshots::{AllRead, Deferral, ShardSnapshot, SnapshotGauges, Snapshots};
+pub use snapshots::{AllRead, Deferral, SnapshotGauges, Snapshots};
 
 /// Maximum number of attempts at a snapshot whose files another program deletes.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 5;

@@ -13,28 +13,10 @@ use tokio::sync::{Notify, watch};
 
 use super::OpenState;
 use super::daily_checksum::DailyChecksum;
-use crate::raft::{Blocking, LogEnd, Snapshot, SnapshotMeta, SnapshotPosition, StopReason};
+use crate::raft::{Blocking, LogEnd, ShardSnapshot, Snapshot, SnapshotPosition, StopReason};
 
 /// Tells whether all members of the cluster read a log format at the moment.
 pub type AllRead = Arc<dyn Fn(u16) -> bool + Send + Sync>;
-
-/// A snapshot as Raft transfers it: only the manifest. The files that it names are fetched
-/// separately, and are in the receiver's directory before the snapshot is installed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShardSnapshot {
-    pub manifest: Bytes,
-}
-
-impl ShardSnapshot {
-    /// Describes to Raft the snapshot that ends at `position`.
-    pub fn describe(position: &SnapshotPosition, manifest: Bytes) -> Snapshot {
-        let meta = SnapshotMeta {
-            last_log_id: position.last_log_id,
-            last_membership: position.membership.clone(),
-        };
-        Snapshot { meta, snapshot: Self { manifest } }
-    }
-}
 
 /// Statistics of the newest durable snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
