@@ -48,7 +48,7 @@ pub(crate) use part::RawPart;
 pub use reassembly::NeededRaw;
 pub use save::{NowInFiles, RawManifest, RawSave, SavedRaw};
 pub use since::RawSince;
-pub use tally::{Counted, Row, Tally, Verdict};
+pub use tally::{Counted, KindCounts, Row, Tally, Verdict};
 
 use crate::checksum;
 use ahead::Ahead;

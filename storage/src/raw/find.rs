@@ -3,9 +3,11 @@
 
 mod codes;
 mod count;
+mod kinds;
 mod numbered;
 mod page;
 
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use tallymesh_protocol::filter::Filter;
@@ -61,7 +63,7 @@ pub trait OpenRaw: Send + Sync {
     /// logged.
     fn read(
         &self,
-        times: std::ops::Range<i64>,
+        times: Range<i64>,
         has_name: &dyn Fn(&str) -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped> {
@@ -75,7 +77,7 @@ pub trait OpenRaw: Send + Sync {
     fn read_looked(
         &self,
         looked: &Looked<'_>,
-        times: std::ops::Range<i64>,
+        times: Range<i64>,
         has_name: &dyn Fn(&str) -> bool,
         each: &mut dyn FnMut(&RawEvent<'_>) -> Result<(), ScanStopped>,
     ) -> Result<(), ScanStopped>;
@@ -121,7 +123,31 @@ enum Source {
     File(Arc<KeptFile>),
 }
 
+/// What is known of some stored events without reading them. Times are UTC milliseconds.
+struct Outline {
+    numbers: Range<u64>,
+    times_ms: RangeInclusive<i64>,
+    arrivals_ms: RangeInclusive<i64>,
+}
+
 impl Source {
+    /// `None` for a history file.
+    fn outline(&self) -> Option<Outline> {
+        match self {
+            Self::Part(part) => Some(Outline {
+                numbers: part.first..part.end(),
+                times_ms: part.from_ms..=part.to_ms,
+                arrivals_ms: part.arrived_ms..=part.arrived_ms,
+            }),
+            Self::Stretch(_, stretch) => Some(Outline {
+                numbers: stretch.first..stretch.first + u64::from(stretch.events),
+                times_ms: stretch.from_ms..=stretch.to_ms,
+                arrivals_ms: stretch.arrived_from_ms..=stretch.arrived_ms,
+            }),
+            Self::File(_) => None,
+        }
+    }
+
     /// Passes its parts to `each`. A history file has none.
     fn parts(
         &self,

@@ -1,52 +1,61 @@
-//! Remembers which events agree in some properties, so that a query that is repeated, as those of
-//! dashboards are, need not decompress and search the properties again.
+//! Remembers the kind of each event, so that a query that is repeated, as those of dashboards are,
+//! need not decompress and search the properties again. One that only counts need not read the
+//! events at all.
 //!
-//! Each signature (see [`super::count`]) gets a *code*, and each event that was read keeps the code
+//! Each signature (see [`super::kinds`]) gets a *code*, and each event that was read keeps the code
 //! of its signature, by its number. None of this is part of a shard's state.
 
 use std::collections::VecDeque;
+use std::hash::BuildHasher;
 use std::ops::Range;
 
-use hashbrown::HashMap;
+use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::Mutex;
+use tallymesh_protocol::query::events::Deciding;
 
 /// The code of an event that has not been read, or for whose signature there was no room.
 pub(super) const UNKNOWN: u16 = 0;
-/// The code of an event whose properties were too long to be stored.
-pub(super) const CUT: u16 = 1;
+/// The code of an event of another tenant.
+pub(super) const FOREIGN: u16 = 1;
+/// The code of the first signature.
+const FIRST: u16 = 2;
 /// Number of events whose codes are allocated together.
 const PAGE_EVENTS: usize = 4_096;
 const PAGE_BYTES: usize = PAGE_EVENTS * size_of::<u16>();
-/// Maximum size of the codes of events for one list of properties, in bytes. It is enough for a
-/// shard's part of the default `lake.raw`.
+/// Maximum size of the codes of events for one shape, in bytes. It is enough for a shard's part of
+/// the default `lake.raw`.
 const PAGES_BYTES_MAX: usize = 4 << 20;
-/// Maximum size of the signatures for one list of properties, and of one of them, in bytes.
+/// Maximum size of the signatures for one shape, in bytes.
 const SIGNATURES_BYTES_MAX: usize = 2 << 20;
-const SIGNATURE_BYTES_MAX: usize = 256;
-/// Memory for a signature besides its own bytes, in bytes.
+/// Memory for a signature besides its own bytes, here and in a query, in bytes.
 const SIGNATURE_OVERHEAD_BYTES: usize = 48;
-/// Limits of what a shard keeps between queries: bytes, and lists of properties.
+/// Limits of what a shard keeps between queries: bytes, and shapes.
 const CACHE_BYTES_MAX: usize = PAGES_BYTES_MAX + SIGNATURES_BYTES_MAX;
-const CACHE_LISTS_MAX: usize = 32;
+const CACHE_SHAPES_MAX: usize = 32;
 
-const _: () = assert!(SIGNATURES_BYTES_MAX / SIGNATURE_OVERHEAD_BYTES < u16::MAX as usize - 2);
+const _: () =
+    assert!(SIGNATURES_BYTES_MAX / SIGNATURE_OVERHEAD_BYTES < (u16::MAX - FIRST) as usize);
+
+/// What tells kinds of events apart. Queries of the same shape share their codes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Shape {
+    pub tenant: String,
+    pub deciding: Deciding,
+}
 
 /// The codes that a shard keeps between queries. The least recently used come first.
 #[derive(Default)]
 pub(crate) struct CodeCache(Mutex<VecDeque<Codes>>);
 
 impl CodeCache {
-    /// Takes the codes for these properties out, so that no query waits for another. Those of
-    /// events before `numbers` are dropped.
-    pub(super) fn take(&self, properties: &[String], numbers: Range<u64>) -> Codes {
+    /// Takes the codes for this shape out, so that no query waits for another. Those of events
+    /// before `numbers` are dropped.
+    pub(super) fn take(&self, shape: Shape, numbers: Range<u64>) -> Codes {
         let found = {
             let mut all = self.0.lock();
-            all.iter()
-                .position(|codes| codes.properties == properties)
-                .and_then(|at| all.remove(at))
+            all.iter().position(|codes| codes.shape == shape).and_then(|at| all.remove(at))
         };
-        let mut codes =
-            found.unwrap_or_else(|| Codes { properties: properties.to_vec(), ..Codes::default() });
+        let mut codes = found.unwrap_or_else(|| Codes { shape, ..Codes::default() });
         codes.cover(numbers);
         codes
     }
@@ -58,9 +67,9 @@ impl CodeCache {
             return;
         }
         let mut all = self.0.lock();
-        all.retain(|other| other.properties != codes.properties);
+        all.retain(|other| other.shape != codes.shape);
         all.push_back(codes);
-        while all.len() > CACHE_LISTS_MAX
+        while all.len() > CACHE_SHAPES_MAX
             || all.iter().map(Codes::bytes).sum::<usize>() > CACHE_BYTES_MAX
         {
             all.pop_front();
@@ -68,25 +77,52 @@ impl CodeCache {
     }
 }
 
-/// The codes of a shard's events for one list of properties.
+/// The codes of a shard's events for one shape.
 #[derive(Default)]
 pub(super) struct Codes {
-    properties: Vec<String>,
-    signatures: HashMap<Box<[u8]>, u16>,
-    signatures_bytes: usize,
+    shape: Shape,
+    /// All signatures, one after the other in the order of their codes.
+    signatures: Vec<u8>,
+    /// Where each of them is.
+    places: Vec<Range<u32>>,
+    /// Positions in `places`.
+    table: HashTable<u16>,
+    hasher: DefaultHashBuilder,
     /// The number of the first event of `pages`, divided by [`PAGE_EVENTS`].
     first_page: u64,
     pages: Vec<Option<Box<[u16; PAGE_EVENTS]>>>,
     pages_bytes: usize,
 }
 
+/// Divides event numbers by pages. Returns the number of each page, and the places in it.
+fn by_pages(numbers: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
+    const EVENTS: u64 = PAGE_EVENTS as u64;
+    (numbers.start / EVENTS..numbers.end.div_ceil(EVENTS)).map(move |page| {
+        let place = |number: u64| number.saturating_sub(page * EVENTS).min(EVENTS) as usize;
+        (page, place(numbers.start)..place(numbers.end))
+    })
+}
+
 impl Codes {
+    pub fn shape(&self) -> &Shape {
+        &self.shape
+    }
+
+    /// One more than the highest code.
+    pub fn end(&self) -> u16 {
+        FIRST + self.places.len() as u16
+    }
+
+    fn signatures_bytes(&self) -> usize {
+        self.signatures.len() + self.places.len() * SIGNATURE_OVERHEAD_BYTES
+    }
+
     fn bytes(&self) -> usize {
-        self.signatures_bytes + self.pages_bytes + size_of_val(&self.pages[..])
+        self.signatures_bytes() + self.pages_bytes + size_of_val(&self.pages[..])
     }
 
     fn is_full(&self) -> bool {
-        self.signatures_bytes >= SIGNATURES_BYTES_MAX
+        self.signatures_bytes() >= SIGNATURES_BYTES_MAX
     }
 
     /// Drops the pages before these numbers, and makes places for those up to their end.
@@ -99,46 +135,59 @@ impl Codes {
         self.pages.resize_with(self.pages.len().max(pages as usize), || None);
     }
 
-    /// The page of an event, which may be beyond all pages, and its place there.
-    #[inline]
-    fn place_of(&self, number: u64) -> (usize, usize) {
-        let page = (number / PAGE_EVENTS as u64).wrapping_sub(self.first_page);
-        (page as usize, number as usize % PAGE_EVENTS)
+    /// The codes of these events, in pieces.
+    pub fn of_events(&self, numbers: Range<u64>) -> impl Iterator<Item = &[u16]> {
+        static NO_PAGE: [u16; PAGE_EVENTS] = [UNKNOWN; PAGE_EVENTS];
+        by_pages(numbers).map(|(page, places)| {
+            let page = self.pages.get(page.wrapping_sub(self.first_page) as usize);
+            &page.and_then(Option::as_deref).unwrap_or(&NO_PAGE)[places]
+        })
     }
 
-    #[inline]
-    pub fn of_event(&self, number: u64) -> u16 {
-        let (page, at) = self.place_of(number);
-        self.pages.get(page).and_then(Option::as_ref).map_or(UNKNOWN, |page| page[at])
-    }
-
-    /// Remembers the code of an event, if there is room.
-    #[inline]
-    pub fn set(&mut self, number: u64, code: u16) {
-        let (page, at) = self.place_of(number);
-        match self.pages.get_mut(page) {
-            Some(Some(page)) => page[at] = code,
-            Some(page) if self.pages_bytes < PAGES_BYTES_MAX => {
+    /// Remembers the codes of the events from number `first` on, as far as there is room.
+    pub fn set(&mut self, first: u64, mut codes: &[u16]) {
+        for (page, places) in by_pages(first..first + codes.len() as u64) {
+            let of_page;
+            (of_page, codes) = codes.split_at(places.len());
+            let Some(page) = self.pages.get_mut(page.wrapping_sub(self.first_page) as usize) else {
+                continue;
+            };
+            if page.is_none() && self.pages_bytes < PAGES_BYTES_MAX {
                 self.pages_bytes += PAGE_BYTES;
-                page.insert(Box::new([UNKNOWN; PAGE_EVENTS]))[at] = code;
+                *page = Some(Box::new([UNKNOWN; PAGE_EVENTS]));
             }
-            _ => {}
+            if let Some(page) = page {
+                page[places].copy_from_slice(of_page);
+            }
         }
     }
 
-    /// The code of a signature, which gets one if it is new and there is room.
+    /// The code of a signature, which gets one if it is new. `None` if there is no room.
     #[inline]
-    pub fn of_signature(&mut self, signature: &[u8]) -> u16 {
-        if let Some(code) = self.signatures.get(signature) {
-            return *code;
+    pub fn of_signature(&mut self, signature: &[u8]) -> Option<u16> {
+        let (hash, is_full) = (self.hasher.hash_one(signature), self.is_full());
+        let Self { signatures, places, table, hasher, .. } = self;
+        let of = |at: &u16| {
+            let place = &places[usize::from(*at)];
+            &signatures[place.start as usize..place.end as usize]
+        };
+        if let Some(at) = table.find(hash, |at| of(at) == signature) {
+            return Some(FIRST + at);
         }
-        if self.is_full() || signature.len() > SIGNATURE_BYTES_MAX {
-            return UNKNOWN;
+        if is_full {
+            return None;
         }
-        let code = CUT + 1 + self.signatures.len() as u16;
-        self.signatures.insert(signature.into(), code);
-        self.signatures_bytes += signature.len() + SIGNATURE_OVERHEAD_BYTES;
-        code
+        let (at, begin) = (places.len() as u16, signatures.len() as u32);
+        table.insert_unique(hash, at, |at| hasher.hash_one(of(at)));
+        signatures.extend_from_slice(signature);
+        places.push(begin..signatures.len() as u32);
+        Some(FIRST + at)
+    }
+
+    /// The signature that has this code. It is empty for [`UNKNOWN`] and [`FOREIGN`].
+    pub fn signature(&self, code: u16) -> &[u8] {
+        let place = code.checked_sub(FIRST).and_then(|at| self.places.get(usize::from(at)));
+        place.map_or(&[], |place| &self.signatures[place.start as usize..place.end as usize])
     }
 }
 
@@ -148,27 +197,31 @@ mod tests {
 
     const PAGE: u64 = PAGE_EVENTS as u64;
 
-    fn names(name: &str) -> [String; 1] {
-        [name.to_owned()]
+    fn by(name: &str) -> Shape {
+        let deciding = Deciding { properties: vec![name.to_owned()], ..Deciding::default() };
+        Shape { deciding, ..Shape::default() }
+    }
+
+    fn listed(codes: &Codes, numbers: Range<u64>) -> Vec<u16> {
+        codes.of_events(numbers).flatten().copied().collect()
     }
 
     #[test]
     fn codes_stay_with_their_events_while_the_oldest_events_leave() {
-        let cache = CodeCache::default();
-        let mut codes = cache.take(&names("page"), 5 * PAGE + 7..8 * PAGE + 1);
-        for number in 5 * PAGE + 7..=8 * PAGE {
-            codes.set(number, 2 + (number % 1_000) as u16);
-        }
+        let (cache, code_of) = (CodeCache::default(), |number| FIRST + (number % 1_000) as u16);
+        let mut codes = cache.take(by("page"), 5 * PAGE + 7..8 * PAGE + 1);
+        codes.set(5 * PAGE + 7, &Vec::from_iter((5 * PAGE + 7..=8 * PAGE).map(code_of)));
         cache.put(codes);
-        assert_eq!(cache.take(&names("plan"), 0..9 * PAGE).of_event(8 * PAGE), UNKNOWN);
-        cache.put(cache.take(&names("page"), 7 * PAGE + 1..9 * PAGE));
+        let other = cache.take(by("plan"), 0..9 * PAGE);
+        assert_eq!(listed(&other, 8 * PAGE..8 * PAGE + 1), [UNKNOWN]);
+        cache.put(cache.take(by("page"), 7 * PAGE + 1..9 * PAGE));
         // This query was pinned before the last one.
-        let mut codes = cache.take(&names("page"), 5 * PAGE..8 * PAGE);
-        codes.set(6 * PAGE, 9);
-        for number in 0..10 * PAGE {
-            let is_kept = (7 * PAGE..=8 * PAGE).contains(&number);
-            let right = if is_kept { 2 + (number % 1_000) as u16 } else { UNKNOWN };
-            assert_eq!(codes.of_event(number), right, "{number}");
+        let mut codes = cache.take(by("page"), 5 * PAGE..8 * PAGE);
+        codes.set(6 * PAGE, &[9]);
+        let is_kept = |number| (7 * PAGE..=8 * PAGE).contains(&number);
+        let right = |number| if is_kept(number) { code_of(number) } else { UNKNOWN };
+        for numbers in [3..10 * PAGE - 1, 7 * PAGE + 5..7 * PAGE + 5, 7 * PAGE..8 * PAGE] {
+            assert_eq!(listed(&codes, numbers.clone()), Vec::from_iter(numbers.map(right)));
         }
         assert_eq!(codes.pages_bytes, 2 * PAGE_BYTES);
     }
@@ -177,18 +230,20 @@ mod tests {
     fn memory_is_bounded() {
         let cache = CodeCache::default();
         for name in ["first", "second"] {
-            let mut codes = cache.take(&names(name), 0..1_000 * PAGE);
-            (0..1_000).for_each(|page| codes.set(page * PAGE, CUT));
+            let mut codes = cache.take(by(name), 0..1_000 * PAGE);
+            (0..1_000).for_each(|page| codes.set(page * PAGE, &[FOREIGN]));
             assert_eq!(codes.pages_bytes, PAGES_BYTES_MAX);
             cache.put(codes);
         }
-        let has = |name| cache.take(&names(name), 0..1).of_event(0) == CUT;
+        let has = |name| listed(&cache.take(by(name), 0..1), 0..1) == [FOREIGN];
         assert!(!has("first") && has("second"));
 
-        let mut codes = cache.take(&names("order"), 0..1);
-        let given = (0..100_000u32).map(|order| codes.of_signature(&order.to_le_bytes()));
-        let given: Vec<u16> = given.filter(|code| *code != UNKNOWN).collect();
-        assert!(given.len() < 50_000 && given[0] > CUT && given.is_sorted_by(|a, b| a < b));
+        let mut codes = cache.take(by("order"), 0..1);
+        let given = (0..100_000u32).filter_map(|order| codes.of_signature(&order.to_le_bytes()));
+        let given: Vec<u16> = given.collect();
+        assert!(given.len() < 50_000 && given.iter().copied().eq(FIRST..codes.end()));
+        assert_eq!(codes.of_signature(&7u32.to_le_bytes()), Some(given[7]));
+        assert_eq!(codes.signature(given[7]), 7u32.to_le_bytes());
         cache.put(codes);
         assert!(cache.0.lock().is_empty(), "the next query starts afresh");
     }

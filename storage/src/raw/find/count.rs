@@ -1,30 +1,25 @@
-//! Passes pinned events to a [`Tally`]. In a batch, events are of the same kind if they have the
-//! same *signature*: the deciding parts of their home key, and the deciding properties as sent.
+//! Passes pinned events to a [`Tally`], by their [kinds](super::kinds).
 //!
 //! The properties of a batch are only decompressed for an event that has no code yet
-//! ([`super::codes`]), or is the first of its kind in this query.
+//! ([`super::codes`]). If a query only counts, and the codes say enough, the batch is not read.
 
 use std::cell::LazyCell;
 use std::ops::Range;
 
-use hashbrown::HashMap;
 use tallymesh_protocol::event::batch::{ArchivedShardBatch, NO_VALUE, check_but_keys, raw_section};
 use tallymesh_protocol::event::parse::{PropertyNames, PropertySigner};
 use tallymesh_protocol::event::raw::{RawRow, RawSection, RawSpan};
 use tallymesh_protocol::hash::IdentityKeys;
-use tallymesh_protocol::key::{KeyView, MetricKind, encode_dimension};
+use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::query::events::{Deciding, EventMatcher, ShardEventsQuery};
+use tallymesh_protocol::weight::WEIGHT_ONE;
 
-use super::codes::{CUT, Codes, UNKNOWN};
-use super::{PinnedRaw, RawOpener};
+use super::codes::{Shape, UNKNOWN};
+use super::kinds::{HAS_WEIGHT, IS_CUT, Kinds, begin_signature};
+use super::{Outline, PinnedRaw, RawOpener};
 use crate::raw::part::RawPart;
-use crate::raw::tally::{Counted, Row, Tally, Verdict};
+use crate::raw::tally::{Counted, KindCounts, Row, Tally};
 use crate::windows::{Remaining, ScanStopped};
-
-/// Maximum number of verdicts that are remembered. Events of further kinds are judged one by one.
-const VERDICTS_MAX: usize = 1 << 15;
-/// Number of home keys above which all that is remembered is forgotten before the next batch.
-const KEYS_MAX: usize = 1 << 15;
 
 /// What a query needs of events besides their time and weight.
 pub(crate) struct Needs {
@@ -71,17 +66,21 @@ impl PinnedRaw {
             should_stop,
         };
         if remaining.begin() {
+            let mut deciding = needs.deciding.clone();
+            // In these cases `arrivals` depends on the name.
+            deciding.name |= asked.names.is_some() || !self.own.is_none();
+            let names = PropertyNames::new(deciding.properties.clone());
+            let shape = Shape { tenant: asked.tenant.clone(), deciding };
+            let codes = self.codes.take(shape, self.first_held..self.next);
             let mut batches = Batches {
                 counted: &counted,
-                tenant: &asked.tenant,
                 first: self.first,
-                names: PropertyNames::new(needs.deciding.properties.clone()),
-                codes: self.codes.take(&needs.deciding.properties, self.first_held..self.next),
-                known: Known::default(),
+                names: &names,
+                kinds: Kinds::new(codes, &names, &arrivals),
                 scratch: Scratch::default(),
             };
-            let read = self.each_part(asked, should_stop, &mut |part| batches.count(part, tally));
-            self.codes.put(batches.codes);
+            let read = batches.count_all(self, asked, tally);
+            self.codes.put(batches.kinds.codes);
             read?;
         }
         while let Some((_, file)) = remaining.open_next(open) {
@@ -94,32 +93,23 @@ impl PinnedRaw {
 /// Counts one batch after the other.
 struct Batches<'a> {
     counted: &'a Counted<'a>,
-    tenant: &'a str,
     /// Events with lower numbers are read from history files.
     first: u64,
-    names: PropertyNames,
-    codes: Codes,
-    known: Known,
+    names: &'a PropertyNames,
+    kinds: Kinds<'a>,
     scratch: Scratch,
-}
-
-/// What was found out in earlier batches.
-#[derive(Default)]
-struct Known {
-    /// By the hash of a key: its class, and the arrival times that count.
-    keys: HashMap<u128, (u32, Range<i64>)>,
-    /// Keys are of the same class if their deciding parts are equal.
-    classes: HashMap<Vec<u8>, u32>,
-    /// By the class in the upper half, and the code of the properties in the lower.
-    verdicts: HashMap<u64, Verdict>,
 }
 
 /// Memory that is used again for each batch.
 #[derive(Default)]
 struct Scratch {
-    /// For each key of the batch, its class or [`NOT_ASKED`].
-    classes: Vec<u32>,
-    /// Positions of the events with a key that is asked for.
+    counts: KindCounts,
+    /// For each key of the batch, its class.
+    classes: Vec<u16>,
+    /// For each stored event, its position in the batch and its code.
+    places: Vec<usize>,
+    codes: Vec<u16>,
+    /// The stored events that may be asked for.
     chosen: Vec<usize>,
     buffers: Buffers,
 }
@@ -156,18 +146,18 @@ impl<'a> Properties<'a> {
         (spans.len() == events).then_some(Self { spans, texts, signer, signature })
     }
 
-    /// The code of an event. Call it in the order of the events. `None` if the batch is damaged.
+    /// The full signature of an event. Call it in the order of the events. `None` if the batch is
+    /// damaged.
     #[inline]
-    fn code_of(&mut self, place: usize, codes: &mut Codes) -> Option<u16> {
+    fn sign(&mut self, place: usize, class: u16, weight: u64) -> Option<&[u8]> {
         let span = self.spans[place];
-        if span.is_cut() {
-            return Some(CUT);
-        }
-        self.signature.clear();
-        if let Some(signer) = &mut self.signer {
+        let flags =
+            (u8::from(span.is_cut()) * IS_CUT) | (u8::from(weight != WEIGHT_ONE) * HAS_WEIGHT);
+        begin_signature(self.signature, class, flags);
+        if let Some(signer) = self.signer.as_mut().filter(|_| !span.is_cut()) {
             signer.sign(span.range().unwrap_or_default(), self.signature)?;
         }
-        Some(codes.of_signature(self.signature))
+        Some(self.signature)
     }
 
     fn text_of(&self, place: usize) -> Option<&'a str> {
@@ -175,73 +165,101 @@ impl<'a> Properties<'a> {
     }
 }
 
-const NOT_ASKED: u32 = u32::MAX;
-
 impl Batches<'_> {
-    #[cold]
-    fn learn_key(&mut self, hash: u128, key: &[u8]) -> (u32, Range<i64>) {
-        let key = KeyView::parse(key)
-            .filter(|key| key.kind == MetricKind::Default && key.tenant == self.tenant);
-        let learnt = key.map_or((NOT_ASKED, 0..0), |key| {
-            let (deciding, mut parts) = (self.counted.deciding, Vec::new());
-            encode_dimension(&mut parts, deciding.name.then_some(key.metric));
-            for (text, decides) in key.dimensions().zip(deciding.dimensions) {
-                encode_dimension(&mut parts, text.filter(|_| decides));
+    fn count_all(
+        &mut self,
+        pinned: &PinnedRaw,
+        asked: &ShardEventsQuery,
+        tally: &mut impl Tally,
+    ) -> Result<(), ScanStopped> {
+        for (.., source) in pinned.sources(asked).map_err(|_| ScanStopped::History)? {
+            if (self.counted.should_stop)() {
+                return Err(ScanStopped::Cancelled);
             }
-            let next = self.known.classes.len() as u32;
-            (*self.known.classes.entry(parts).or_insert(next), (self.counted.arrivals)(key.metric))
-        });
-        self.known.keys.insert(hash, learnt.clone());
-        learnt
+            let Some(outline) = source.outline() else { continue };
+            if !(tally.only_counts() && self.count_codes(outline, tally)?) {
+                source.parts(&mut |part| self.count_part(part, tally))?;
+            }
+        }
+        Ok(())
     }
 
-    /// Finds the classes of a batch's keys. Returns whether any key is asked for.
-    fn classify(&mut self, batch: &ArchivedShardBatch, arrived_ms: i64) -> bool {
-        if self.known.keys.len() > KEYS_MAX {
-            self.known = Known::default();
+    /// Counts events by their codes alone. Returns `false`, without having added anything, if they
+    /// have to be read.
+    fn count_codes(&mut self, of: Outline, tally: &mut impl Tally) -> Result<bool, ScanStopped> {
+        let Self { counted, first, kinds, scratch, .. } = self;
+        let numbers = of.numbers.start.max(*first)..of.numbers.end.max(*first);
+        let Some(bucket) = tally.bucket_of_all(of.times_ms) else { return Ok(false) };
+        if counted.taken.within(numbers.start, numbers.end) > 0 {
+            return Ok(false);
         }
-        self.scratch.classes.clear();
-        for (at, hash) in batch.key_hashes.iter().enumerate() {
-            let known = self.known.keys.get(&hash.to_native()).cloned();
-            let (class, arrivals) =
-                known.unwrap_or_else(|| self.learn_key(hash.to_native(), batch.key(at)));
-            let counts = (arrivals.start <= arrived_ms) & (arrived_ms < arrivals.end);
-            self.scratch.classes.push(std::hint::select_unpredictable(counts, class, NOT_ASKED));
+        let codes = kinds.codes.of_events(numbers).flatten().map(|code| u32::from(*code));
+        let found = scratch.counts.of(codes, kinds.codes.end().into());
+        let (first_ms, last_ms) = of.arrivals_ms.into_inner();
+        let has_any = |times: &Range<i64>| times.start <= last_ms && first_ms < times.end;
+        let has_all = |times: &Range<i64>| times.start <= first_ms && last_ms < times.end;
+        for code in found.iter().map(|of_kind| of_kind.kind as u16) {
+            let kind = kinds.get(code);
+            if has_any(&kind.arrivals)
+                && !(has_all(&kind.arrivals)
+                    && kind.flags == Some(0)
+                    && kinds.verdict(code, tally)?.allows_count())
+            {
+                return Ok(false);
+            }
         }
-        self.scratch.classes.iter().any(|class| *class != NOT_ASKED)
+        for of_kind in found {
+            let code = of_kind.kind as u16;
+            if has_any(&kinds.get(code).arrivals) {
+                let verdict = kinds.verdict(code, tally)?;
+                tally.add_count(&verdict, bucket, of_kind.events.into())?;
+            }
+        }
+        Ok(true)
     }
 
-    fn count(&mut self, part: &RawPart, tally: &mut impl Tally) -> Result<(), ScanStopped> {
+    /// Lists the stored events of a part with their codes. Those without one get that of their
+    /// class.
+    fn list(&mut self, part: &RawPart, batch: &ArchivedShardBatch) {
+        let Self { kinds, scratch: Scratch { classes, places, codes, .. }, .. } = self;
+        places.clear();
+        places.extend(0..batch.keys.len());
+        if !part.skipped.is_empty() {
+            let mut skipped = part.skipped.iter().peekable();
+            places.retain(|place| skipped.next_if(|at| **at as usize == *place).is_none());
+        }
+        codes.clear();
+        let numbers = part.first..part.first + places.len() as u64;
+        kinds.codes.of_events(numbers).for_each(|piece| codes.extend_from_slice(piece));
+        if !codes.contains(&UNKNOWN) {
+            return;
+        }
+        let hashes = batch.key_hashes.iter().enumerate();
+        classes.clear();
+        classes.extend(hashes.map(|(at, hash)| kinds.class_of(hash.to_native(), || batch.key(at))));
+        for (code, place) in codes.iter_mut().zip(places).filter(|(code, _)| **code == UNKNOWN) {
+            *code = classes[batch.keys[*place].to_native() as usize];
+        }
+    }
+
+    fn count_part(&mut self, part: &RawPart, tally: &mut impl Tally) -> Result<(), ScanStopped> {
         if part.end() <= self.first {
             return Ok(());
         }
         let batch = check_but_keys(&part.batch).map_err(|_| ScanStopped::History)?;
-        if !self.classify(batch, part.arrived_ms) {
-            return Ok(());
-        }
-        let Self { counted, first, names, codes, known, scratch, .. } = self;
-        let Scratch { classes, chosen, buffers } = scratch;
+        self.list(part, batch);
+        let Self { counted, first, names, kinds, scratch } = self;
+        let Scratch { places, codes, chosen, buffers, .. } = scratch;
         let mut properties =
             LazyCell::new(|| Properties::open(&part.batch, batch.keys.len(), names, buffers));
-        let mut skipped = 0;
-        for &place in choose(batch, classes, chosen) {
-            while part.skipped.get(skipped).is_some_and(|at| (*at as usize) < place) {
-                skipped += 1;
-            }
-            let number = part.first + place.saturating_sub(skipped) as u64;
-            let is_duplicate = part.skipped.get(skipped) == Some(&(place as u32));
-            if is_duplicate || number < *first || counted.taken.has(number) {
+        for &stored in choose(codes, kinds, part.arrived_ms, chosen) {
+            let (place, number) = (places[stored], part.first + stored as u64);
+            if number < *first || counted.taken.has(number) {
                 continue;
             }
             let time_ms = batch.times[place].to_native();
             let Some(bucket) = tally.bucket(time_ms) else { continue };
-            let mut code = codes.of_event(number);
-            if code == UNKNOWN {
-                let read = properties.as_mut().and_then(|read| read.code_of(place, codes));
-                code = read.ok_or(ScanStopped::History)?;
-                codes.set(number, code);
-            }
-            let row = Row {
+            let mut row = Row {
                 bucket,
                 time_ms,
                 user: counted.users.map_or(0, |_| batch.users[place].to_native()),
@@ -252,42 +270,53 @@ impl Batches<'_> {
                     NO_VALUE
                 },
                 weight: batch.weight(place),
-                is_cut: code == CUT,
+                is_cut: false,
             };
-            let key = batch.keys[place].to_native() as usize;
-            let kind = u64::from(classes[key]) << 32 | u64::from(code);
-            if let Some(verdict) = known.verdicts.get(&kind) {
-                tally.add(verdict, &row)?;
+            let code = &mut codes[stored];
+            if *code != UNKNOWN && kinds.get(*code).flags.is_none() {
+                let signed = properties.as_mut().and_then(|of| of.sign(place, *code, row.weight));
+                *code = kinds.kind_of(signed.ok_or(ScanStopped::History)?).unwrap_or(*code);
+            }
+            if let Some(flags) = kinds.get(*code).flags {
+                row.is_cut = flags & IS_CUT != 0;
+                let verdict = kinds.verdict(*code, tally)?;
+                tally.add(&verdict, &row)?;
                 continue;
             }
-            let properties = properties.as_ref().ok_or(ScanStopped::History)?.text_of(place);
-            let raw = RawRow { properties, ..RawRow::default() };
-            let event = KeyView::parse(batch.key(key))
-                .and_then(|key| raw.event(&key, time_ms, row.value, row.weight));
+            // There was no room for the event's kind, or even for its class.
+            let key = KeyView::parse(batch.key(batch.keys[place].to_native() as usize));
+            let Some(key) = key.filter(|key| kinds.arrivals_of(key).contains(&part.arrived_ms))
+            else {
+                continue;
+            };
+            let properties = properties.as_ref().ok_or(ScanStopped::History)?;
+            row.is_cut = properties.spans[place].is_cut();
+            let raw = RawRow { properties: properties.text_of(place), ..RawRow::default() };
+            let event = raw.event(&key, time_ms, row.value, row.weight);
             let verdict = tally.judge(&event.ok_or(ScanStopped::History)?);
-            if code != UNKNOWN && known.verdicts.len() < VERDICTS_MAX {
-                known.verdicts.insert(kind, verdict);
-            }
             tally.add(&verdict, &row)?;
         }
+        kinds.codes.set(part.first, codes);
         Ok(())
     }
 }
 
-/// Lists the positions of the events whose key is asked for.
+/// Lists the positions of the codes whose events count if they arrived at `arrived_ms`.
 fn choose<'c>(
-    batch: &ArchivedShardBatch,
-    classes: &[u32],
+    codes: &[u16],
+    kinds: &Kinds<'_>,
+    arrived_ms: i64,
     chosen: &'c mut Vec<usize>,
 ) -> &'c [usize] {
-    if chosen.len() < batch.keys.len() {
-        chosen.resize(batch.keys.len(), 0);
+    if chosen.len() < codes.len() {
+        chosen.resize(codes.len(), 0);
     }
     let mut count = 0;
-    for (place, key) in batch.keys.iter().enumerate() {
+    for (at, code) in codes.iter().enumerate() {
         // Names come in no order. Overwriting an event is cheaper than a mispredicted branch.
-        chosen[count] = place;
-        count += usize::from(classes[key.to_native() as usize] != NOT_ASKED);
+        chosen[count] = at;
+        let arrivals = &kinds.get(*code).arrivals;
+        count += usize::from((arrivals.start <= arrived_ms) & (arrived_ms < arrivals.end));
     }
     &chosen[..count]
 }

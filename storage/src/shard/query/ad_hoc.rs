@@ -3,6 +3,8 @@
 
 mod groups;
 
+use std::ops::RangeInclusive;
+
 use hashbrown::HashSet;
 use tallymesh_protocol::aggregate::{Accumulator, Last, Wants};
 use tallymesh_protocol::definition::FieldRef;
@@ -150,6 +152,19 @@ impl Tally for Counter<'_> {
         self.last.map(|slice| slice.bucket)
     }
 
+    fn bucket_of_all(&mut self, times_ms: RangeInclusive<i64>) -> Option<u32> {
+        let bucket = self.bucket(*times_ms.start())?;
+        // A step may consist of several slices.
+        while let Some(slice) = self.last.filter(|slice| slice.to_ms <= *times_ms.end()) {
+            self.bucket(slice.to_ms).filter(|next| *next == bucket)?;
+        }
+        Some(bucket)
+    }
+
+    fn only_counts(&self) -> bool {
+        self.wants == Wants::default()
+    }
+
     fn judge(&mut self, event: &Event<'_>) -> Verdict {
         if !self.matcher.matches(event) {
             return Verdict::default();
@@ -181,6 +196,19 @@ impl Tally for Counter<'_> {
             one.add(self.wants, row.time_ms, Last::NO_ID, user, row.session, value);
             one.weigh(row.weight);
             cell.merge(&one);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn add_count(
+        &mut self,
+        verdict: &Verdict,
+        bucket: u32,
+        events: u64,
+    ) -> Result<(), ScanStopped> {
+        if let Some(group) = verdict.group {
+            self.counts.cells.cell(group, bucket)?.count += events;
         }
         Ok(())
     }

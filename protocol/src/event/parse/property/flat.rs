@@ -42,6 +42,25 @@ impl PropertyNames {
     pub fn all(&self) -> &[String] {
         &self.all
     }
+
+    /// Returns a JSON object that has this signature (see [`PropertySigner`]), or `None` if it is
+    /// not one of these names.
+    pub fn object_of(&self, mut signature: &[u8]) -> Option<String> {
+        let mut members = Vec::new();
+        for name in &self.all {
+            let (head, rest) = signature.split_first_chunk()?;
+            let head = u64::from_le_bytes(*head);
+            let text;
+            (text, signature) = rest.split_at_checked(usize::try_from(head >> 8).ok()?)?;
+            let is = |kind: Kind| head as u8 == kind as u8;
+            if !is(Kind::Absent) {
+                let quote = if is(Kind::Text) || is(Kind::Escaped) { "\"" } else { "" };
+                let (name, text) = (serde_json::to_string(name).ok()?, str::from_utf8(text).ok()?);
+                members.push(format!("{name}:{quote}{text}{quote}"));
+            }
+        }
+        signature.is_empty().then(|| format!("{{{}}}", members.join(",")))
+    }
 }
 
 impl PropertyReader {
@@ -160,6 +179,30 @@ fn member(text: &str, name: &Finder<'_>) -> Token {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_object_of_a_signature_has_that_signature() {
+        let names = PropertyNames::new(["page", "n", "a\"b\\", "é"].map(str::to_owned).into());
+        let signature = |object: &str| {
+            let mut signed = Vec::new();
+            PropertySigner::new(&names, object).sign(0..object.len(), &mut signed).expect("signs");
+            signed
+        };
+        for object in [
+            "",
+            r#"{"other":1}"#,
+            r#"{"n":-1.5e3,"page":"/a","page":"/b"}"#,
+            r#"{"page":"","n":null,"é":true}"#,
+            r#"{"p\u0061ge":"say \"\u00e9\"\n","a\"b\\":false,"n":12}"#,
+            r#"{"page":{"n":1},"n":[2]}"#,
+        ] {
+            let signed = signature(object);
+            let rebuilt = names.object_of(&signed).expect("a signature");
+            assert!(serde_json::from_str::<serde_json::Value>(&rebuilt).is_ok(), "{rebuilt}");
+            assert_eq!(signature(&rebuilt), signed, "{object} became {rebuilt}");
+            assert_eq!(names.object_of(&signed[..signed.len() - 1]), None);
+        }
+    }
 
     #[test]
     fn a_signature_is_that_of_the_members_whatever_the_other_events_are() {

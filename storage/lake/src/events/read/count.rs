@@ -2,19 +2,20 @@
 //! if they have the same codes in the deciding columns, and only the first of a kind is rebuilt.
 
 use std::borrow::Cow;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use hashbrown::HashMap;
 use parquet::data_type::{BoolType, ByteArrayType, DoubleType, Int64Type};
 use parquet::errors::ParquetError;
 use parquet::file::reader::{FileReader, RowGroupReader};
+use parquet::file::statistics::Statistics;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::event::batch::NO_VALUE;
 use tallymesh_protocol::hash::IdentityKeys;
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::events::Deciding;
 use tallymesh_protocol::weight::{WEIGHT_ONE, Weight};
-use tallymesh_storage::raw::{Counted, Looked, Row, Tally, Verdict};
+use tallymesh_storage::raw::{Counted, KindCounts, Looked, Row, Tally, Verdict};
 use tallymesh_storage::windows::ScanStopped;
 
 use super::coded::{Coded, cells};
@@ -82,12 +83,34 @@ impl ParquetEvents {
         let Some(decided) = Decided::read(group, &self.own, counted.deciding, names, &rows)? else {
             return Ok(false);
         };
-        let plain = Plain::read(group, counted, &rows)?;
         let (kinds, kinds_count) = decided.kinds(counted.deciding);
+        let mut json = String::new();
         // For each kind, one more than the position of its verdict.
-        let mut places = vec![0u32; kinds_count];
-        let (mut verdicts, mut json) = (Vec::<Verdict>::new(), String::new());
-        for (at, (name, kind)) in decided.names.codes.iter().zip(kinds).enumerate() {
+        let (mut places, mut verdicts) = (vec![0u32; kinds_count], Vec::<Verdict>::new());
+        let mut verdict_on = |at: usize, tally: &mut dyn Tally| -> Result<Verdict, ParquetError> {
+            let place = &mut places[kinds[at] as usize];
+            if *place == 0 {
+                verdicts.push(tally.judge(&decided.event(at, &mut json)?));
+                *place = verdicts.len() as u32;
+            }
+            Ok(verdicts[*place as usize - 1])
+        };
+        if let Some(bucket) = common_bucket(group, &decided.names, &arrivals, counted, tally)? {
+            look(0, counted).map_err(Stopped::Asker)?;
+            let mut counts = KindCounts::default();
+            let found = counts.of(kinds.iter().copied(), kinds_count);
+            let judged = found.iter().map(|of_kind| verdict_on(of_kind.first as usize, tally));
+            let judged = judged.collect::<Result<Vec<_>, _>>()?;
+            if judged.iter().all(Verdict::allows_count) {
+                for (verdict, of_kind) in judged.iter().zip(found) {
+                    let events = of_kind.events.into();
+                    tally.add_count(verdict, bucket, events).map_err(Stopped::Asker)?;
+                }
+                return Ok(true);
+            }
+        }
+        let plain = Plain::read(group, counted, &rows)?;
+        for (at, name) in decided.names.codes.iter().enumerate() {
             look(at, counted).map_err(Stopped::Asker)?;
             let number = plain.numbers.get(at).copied().unwrap_or_default();
             if !arrivals[*name as usize].contains(&plain.received_ms[at])
@@ -97,11 +120,7 @@ impl ParquetEvents {
             }
             let time_ms = plain.times_ms[at];
             let Some(bucket) = tally.bucket(time_ms) else { continue };
-            let place = &mut places[kind as usize];
-            if *place == 0 {
-                verdicts.push(tally.judge(&decided.event(at, &mut json)?));
-                *place = verdicts.len() as u32;
-            }
+            let verdict = verdict_on(at, tally)?;
             let row = Row {
                 bucket,
                 time_ms,
@@ -111,10 +130,48 @@ impl ParquetEvents {
                 weight: plain.weights[at],
                 is_cut: plain.are_cut[at],
             };
-            tally.add(&verdicts[*place as usize - 1], &row).map_err(Stopped::Asker)?;
+            tally.add(&verdict, &row).map_err(Stopped::Asker)?;
         }
         Ok(true)
     }
+}
+
+/// The step of all rows with these `names`, if the statistics of the group show that each of them
+/// counts as one event and nothing else of it is needed. `arrivals` has those of each name's code.
+fn common_bucket(
+    group: &dyn RowGroupReader,
+    names: &Coded,
+    arrivals: &[Range<i64>],
+    counted: &Counted<'_>,
+    tally: &mut dyn Tally,
+) -> Result<Option<u32>, ParquetError> {
+    let of = |name: &str| usual(name).map(|at| group.metadata().column(at).statistics());
+    let rows = u64::try_from(group.metadata().num_rows()).ok();
+    let is_null = |known: Option<&Statistics>| known.and_then(Statistics::null_count_opt) == rows;
+    let is_false = |known: Option<&Statistics>| matches!(known, Some(Statistics::Boolean(known)) if known.max_opt() == Some(&false));
+    let (Some(times_ms), Some(received_ms), Some(numbers)) =
+        (bounds(of("time")?, 1_000), bounds(of("received")?, 1_000), bounds(of("number")?, 1))
+    else {
+        return Ok(None);
+    };
+    let has_all = |code: u32| {
+        let arrivals = &arrivals[code as usize];
+        arrivals.contains(received_ms.start()) && arrivals.contains(received_ms.end())
+    };
+    let (first, last) = (*numbers.start() as u64, *numbers.end() as u64);
+    let cut = of("properties_omitted")?;
+    let is_plain = tally.only_counts()
+        && is_null(of("weight")?)
+        && (is_null(cut) || is_false(cut))
+        && counted.taken.within(first, last.saturating_add(1)) == 0
+        && names.codes.chunk_by(u32::eq).all(|run| has_all(run[0]));
+    Ok(if is_plain { tally.bucket_of_all(times_ms) } else { None })
+}
+
+/// The lowest and the highest value of a column of integers, divided by `unit`.
+fn bounds(known: Option<&Statistics>, unit: i64) -> Option<RangeInclusive<i64>> {
+    let Statistics::Int64(known) = known? else { return None };
+    Some(known.min_opt()?.div_euclid(unit)..=known.max_opt()?.div_euclid(unit))
 }
 
 /// Checks now and then that the caller is still waiting.

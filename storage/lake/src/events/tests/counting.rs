@@ -1,5 +1,7 @@
 //! Counting by kinds of events gives the same answers as judging each event by itself.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use tallymesh_protocol::command::{encode_replay, encode_tick};
 use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
@@ -31,6 +33,8 @@ struct Shard {
     now_ms: i64,
     files: ShardFiles,
     open: OpenEvents,
+    /// What is asked for: seconds since `T0` from and to, and the step.
+    slices: Vec<(i64, i64, u32)>,
 }
 
 impl Shard {
@@ -41,6 +45,8 @@ impl Shard {
             now_ms: T0 + HOUR_MS,
             files: ShardFiles::open(Arc::new(SimDisk::new()), "/shard-0").expect("opens"),
             open: OpenEvents::default(),
+            // Two steps with a gap between them. There are events before and after them, too.
+            slices: vec![(0, 120, 0), (180, 300, 1)],
         };
         let settings =
             ShardSettings { definitions_version: 0, retention_raw_ms: None, ..initial_settings() };
@@ -126,8 +132,7 @@ impl Shard {
     }
 
     fn ask(&self, read: AdHocQuery, wants: Wants) -> PartialAnswer {
-        // Two steps with a gap between them. There are events before and after them, too.
-        let slice = |from_s: i64, to_s: i64, bucket| Slice {
+        let slice = |&(from_s, to_s, bucket): &(i64, i64, u32)| Slice {
             from_ms: T0 + from_s * 1_000,
             to_ms: T0 + to_s * 1_000,
             grain: Grain::Minute,
@@ -138,7 +143,7 @@ impl Shard {
             group_by: vec![DimensionRef::Index(0); read.fields.len()],
             metric: MetricSelector::Events(Box::new(read)),
             filters: Vec::new(),
-            plan: ScanPlan { slices: vec![slice(0, 120, 0), slice(180, 300, 1)], buckets: 2 },
+            plan: ScanPlan { slices: self.slices.iter().map(slice).collect(), buckets: 2 },
             wants,
             cells_max: 1 << 20,
             apart: None,
@@ -260,6 +265,7 @@ fn awkward_events_are_counted_as_if_each_were_judged() {
     let compare = |shard: &Shard| {
         for read in &questions {
             assert!(events(&shard.compared(read, Wants::ALL)) > 0, "{read:?}");
+            shard.compared(read, Wants::default());
         }
         events(&shard.compared(&questions[0], Wants::default()))
     };
@@ -292,6 +298,72 @@ fn awkward_events_are_counted_as_if_each_were_judged() {
     }
 }
 
+/// Each case has one thing that keeps some events from being counted together. The first has none.
+#[test]
+fn whole_batches_and_row_groups_are_counted_as_if_each_event_were_judged() {
+    type Change = fn(&mut Shard);
+    let plain = |n: usize, more: &str| {
+        let (name, page, country) = (n % 3, n % 7, ["DE", "SE"][n % 2]);
+        let fields = format!(r#""event":"e{name}","event_id":"{n}","country_code":"{country}""#);
+        format!(r#"{{{fields},"timestamp":{},"page":"/{page}"{more}}}"#, T0 + (n as i64 + 1) * 100)
+    };
+    let long = |bytes: usize| format!(r#","plan":"{}""#, "x".repeat(bytes));
+    let expires: Change = |shard| {
+        let raw = Some(2 * MINUTE_MS as u64 + 1_000);
+        let own = OwnRetention {
+            others: Times { minute: FOREVER, hour: FOREVER, day: FOREVER, raw: FOREVER },
+            metrics: [("e1".to_owned(), OwnTimes { raw, ..OwnTimes::default() })].into(),
+            ..OwnRetention::default()
+        };
+        let entry = shard.state.keeping_raw(&own).expect("it is new");
+        shard.apply(&encode_history(shard.now_ms, &entry, &[""; 0]));
+        shard.apply(&encode_tick(shard.now_ms));
+    };
+    let cases: [(String, Change, u64); 9] = [
+        (String::new(), |_| {}, 900),
+        (r#","weight":2"#.to_owned(), |_| {}, 900),
+        (long(300), |_| {}, 900),
+        (long(RAW_PROPERTIES_BYTES_MAX), |_| {}, 900),
+        (String::new(), |shard| shard.slices = vec![(0, 40, 0), (40, 99, 1)], 900),
+        (String::new(), |shard| shard.slices = vec![(0, 40, 0), (41, 99, 0)], 890),
+        // The last event is at the very end of the first step, and so in the next one.
+        (String::new(), |shard| shard.slices = vec![(0, 90, 0), (90, 99, 1)], 900),
+        (String::new(), |shard| shard.take_back(vec![899]), 899),
+        (String::new(), expires, 800),
+    ];
+    for (case, (odd, change, right)) in cases.iter().enumerate() {
+        for place in ["memory", "snapshot", "Parquet"] {
+            let mut shard = Shard::new();
+            shard.slices = vec![(0, 20, 0), (20, 99, 0)];
+            let event = |n| plain(n, if n == 450 { odd } else { "" });
+            shard.send("default", (0..300).map(event));
+            let as_of_ms = Some(shard.now_ms);
+            shard.send("other", (0..30).map(event));
+            shard.send("default", (250..600).map(event));
+            shard.send("default", (600..900).map(event));
+            match place {
+                "snapshot" => shard.save(),
+                "Parquet" => drop(shard.leave()),
+                _ => {}
+            }
+            let names = |names: &[&str]| Some(names.iter().map(|it| (*it).to_owned()).collect());
+            let questions = [
+                AdHocQuery { names: names(&["e1"]), ..by("page", &[]) },
+                AdHocQuery { names: names(&["e0", "e2"]), ..by("page", &[]) },
+                AdHocQuery { as_of_ms, ..by("page", &[]) },
+                by("country,plan", &["!page:/3"]),
+                by("page", &[]),
+            ];
+            let counts = |shard: &Shard| {
+                questions.each_ref().map(|read| events(&shard.compared(read, Wants::default())))
+            };
+            assert_eq!(counts(&shard)[..3], [300, 600, 300], "case {case} in {place}");
+            change(&mut shard);
+            assert_eq!(counts(&shard)[4], *right, "case {case} in {place}");
+        }
+    }
+}
+
 #[test]
 fn events_beyond_the_limit_of_groups_are_counted_as_other_unless_their_group_is_large() {
     let mut shard = Shard::new();
@@ -309,6 +381,7 @@ fn events_beyond_the_limit_of_groups_are_counted_as_other_unless_their_group_is_
         assert_eq!(found, (EVENTS_GROUPS_MAX + 6, 5, EVENTS_GROUPS_MAX + 20), "{field}");
     };
     check(&shard, "source");
+    check(&shard, "source");
     shard.leave();
     check(&shard, "source");
     check(&shard, "long");
@@ -319,12 +392,23 @@ fn events_beyond_the_limit_of_groups_are_counted_as_other_unless_their_group_is_
 struct Calls {
     judged: usize,
     added: usize,
+    /// Events that were added together with others.
+    counted: u64,
     whole: usize,
+    only_counts: bool,
 }
 
 impl Tally for Calls {
     fn bucket(&mut self, _: i64) -> Option<u32> {
         Some(0)
+    }
+
+    fn bucket_of_all(&mut self, _: RangeInclusive<i64>) -> Option<u32> {
+        Some(0)
+    }
+
+    fn only_counts(&self) -> bool {
+        self.only_counts
     }
 
     fn judge(&mut self, _: &Event<'_>) -> Verdict {
@@ -334,6 +418,11 @@ impl Tally for Calls {
 
     fn add(&mut self, _: &Verdict, _: &Row) -> Result<(), ScanStopped> {
         self.added += 1;
+        Ok(())
+    }
+
+    fn add_count(&mut self, _: &Verdict, _: u32, events: u64) -> Result<(), ScanStopped> {
+        self.counted += events;
         Ok(())
     }
 
@@ -367,7 +456,10 @@ fn one_event_of_each_kind_in_a_file_is_judged() {
     };
     let mut calls = Calls::default();
     assert_eq!(file.count(&counted, &mut calls), Ok(()));
-    assert_eq!(calls, Calls { judged: 10, added: 100, whole: 0 });
+    assert_eq!(calls, Calls { judged: 10, added: 100, ..Calls::default() });
+    let mut calls = Calls { only_counts: true, ..Calls::default() };
+    assert_eq!(file.count(&counted, &mut calls), Ok(()));
+    assert_eq!(calls, Calls { judged: 10, counted: 100, only_counts: true, ..Calls::default() });
     let stopped = file.count(&Counted { should_stop: &|| true, ..counted }, &mut calls);
     assert_eq!(stopped, Err(ScanStopped::Cancelled));
 }

@@ -1,3 +1,4 @@
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,17 +10,28 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
 use super::*;
-use crate::raw::{RawEvent, RawStore};
+use crate::raw::{RawEvent, RawStore, Verdict};
 
 const NOW_MS: i64 = 1_767_225_600_000;
 const EVENTS: u32 = 100;
 
 /// The number of events that were added.
-struct Added(u32);
+struct Added {
+    events: u64,
+    only_counts: bool,
+}
 
 impl Tally for Added {
     fn bucket(&mut self, _: i64) -> Option<u32> {
         Some(0)
+    }
+
+    fn bucket_of_all(&mut self, _: RangeInclusive<i64>) -> Option<u32> {
+        Some(0)
+    }
+
+    fn only_counts(&self) -> bool {
+        self.only_counts
     }
 
     fn judge(&mut self, _: &Event<'_>) -> Verdict {
@@ -27,7 +39,12 @@ impl Tally for Added {
     }
 
     fn add(&mut self, _: &Verdict, _: &Row) -> Result<(), ScanStopped> {
-        self.0 += 1;
+        self.events += 1;
+        Ok(())
+    }
+
+    fn add_count(&mut self, _: &Verdict, _: u32, events: u64) -> Result<(), ScanStopped> {
+        self.events += events;
         Ok(())
     }
 
@@ -63,6 +80,10 @@ fn part(first: u64, is_damaged: bool) -> Arc<RawPart> {
 }
 
 fn count(store: &RawStore, property: &str) -> Result<u32, ScanStopped> {
+    add_up(store, property, Added { events: 0, only_counts: false })
+}
+
+fn add_up(store: &RawStore, property: &str, mut added: Added) -> Result<u32, ScanStopped> {
     let needs = Needs {
         deciding: Deciding { properties: vec![property.to_owned()], ..Deciding::default() },
         as_of_ms: i64::MAX,
@@ -70,10 +91,10 @@ fn count(store: &RawStore, property: &str) -> Result<u32, ScanStopped> {
         users: None,
         sessions: None,
     };
-    let (asked, mut added) = (ShardEventsQuery::all("default"), Added(0));
+    let asked = ShardEventsQuery::all("default");
     let pinned = store.pin(&asked, &[], None);
     pinned.count(&mut pinned.remaining(), &asked, &needs, &|_| None, &|| false, &mut added)?;
-    Ok(added.0)
+    Ok(added.events as u32)
 }
 
 #[test]
@@ -87,12 +108,25 @@ fn properties_are_not_read_again_for_an_hour_or_until_events_are_deleted() {
         let mut store = RawStore { recent, next: (2 * EVENTS).into(), ..RawStore::default() };
         store.advance(NOW_MS, None, false);
         assert_eq!(count(&store, "page"), Ok(2 * EVENTS));
-        // The first batch has an event of each kind to be judged.
-        store.recent[1] = part(EVENTS.into(), true);
+        store.recent = [part(0, true), part(EVENTS.into(), true)].into();
         store.advance(NOW_MS + HOUR_MS - 1, None, false);
         assert_eq!(count(&store, "page"), Ok(2 * EVENTS));
         assert_eq!(count(&store, "plan"), Err(ScanStopped::History));
         forget(&mut store);
         assert_eq!(count(&store, "page"), Err(ScanStopped::History));
     }
+}
+
+#[test]
+fn a_repeated_count_reads_only_the_batches_that_are_new() {
+    let only_count =
+        |store: &RawStore| add_up(store, "page", Added { events: 0, only_counts: true });
+    let recent = [part(0, false)].into();
+    let mut store = RawStore { recent, next: EVENTS.into(), ..RawStore::default() };
+    assert_eq!(only_count(&store), Ok(EVENTS));
+    let unreadable = RawPart { batch: Bytes::new(), skipped: Vec::new(), ..*part(0, false) };
+    store.recent = [Arc::new(unreadable), part(EVENTS.into(), false)].into();
+    store.next *= 2;
+    assert_eq!(only_count(&store), Ok(2 * EVENTS));
+    assert_eq!(count(&store, "page"), Err(ScanStopped::History));
 }
