@@ -14,6 +14,7 @@ use parking_lot::RwLock;
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::log_waits;
+use tallymesh_replica::raft::peers::FOLLOWER_LEASE;
 use tallymesh_replica::raft::peers::{ReplicaChannel, Voter};
 use tallymesh_replica::raft::{
     Alone, AnyMachine, Blocking, DurableIndex, LogEnd, LogStore, Network, Peer, Raft, RaftReplica,
@@ -529,6 +530,8 @@ async fn start_raft(
 ) -> Result<Raft, String> {
     let config = openraft::Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SAVE_EVERY_ENTRIES),
+        // A leader without a majority soon refuses changes, so that few of them stay undecided.
+        election_timeout_max: FOLLOWER_LEASE.as_millis() as u64,
         ..config("metadata", 0)
     };
     let config = config.validate().map_err(|e| e.to_string())?;

@@ -42,13 +42,13 @@ use tokio::time::Instant;
 pub(super) use purge_point::PurgePoint;
 pub use sent_snapshots::{SentSnapshot, SentSnapshots};
 pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
-pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, Voter};
+pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, FOLLOWER_LEASE, Voter};
 
 use super::{Group, Peer, ShardRaft, ShardSnapshot, Snapshot, Vote};
 pub use message::VoterStatus;
 
 /// Time limit for an append. After that its memory is released.
-const APPEND_TIME_MAX: Duration = Duration::from_secs(15);
+pub(super) const APPEND_TIME_MAX: Duration = Duration::from_secs(15);
 /// Time limit for a heartbeat. A leader takes no writes unless a majority has answered lately, so a
 /// late answer is worth waiting for, although it delays the next heartbeat.
 const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(1);

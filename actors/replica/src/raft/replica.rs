@@ -28,7 +28,7 @@ use super::catch_up::{CatchUpLimits, Purger, Purging};
 use super::log::end::LogEnd;
 use super::log::tombstone::VoteThreshold;
 use super::peers::voter::record_vote;
-use super::peers::{PeerNetworks, ReplicaChannel, Voter};
+use super::peers::{APPEND_TIME_MAX, PeerNetworks, ReplicaChannel, Voter};
 use super::state_machine::Snapshots;
 use super::stop::ENDED;
 use super::{
@@ -43,8 +43,12 @@ use transfer::Transfers;
 
 /// Interval of heartbeats to followers, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
-const ELECTION_MIN_MS: u64 = 1_000;
-const ELECTION_MAX_MS: u64 = 1_500;
+/// Time limit for the answer to a request for a vote, in milliseconds.
+const VOTE_TIME_MAX_MS: u64 = 1_000;
+/// A leader refuses writes if no majority has answered a message that it sent within this time, in
+/// milliseconds. On slow disks an answer takes several syncs, so this is as long as an append may
+/// take. openraft's followers would refuse to vote for just as long; ours do not (`peers::voter`).
+const LEADER_LEASE_MS: u64 = APPEND_TIME_MAX.as_millis() as u64;
 /// Maximum number of entries in one replication message. The log store limits their size in bytes.
 const PAYLOAD_ENTRIES_MAX: u64 = 64;
 /// Time for a majority to confirm the leader before a read: a heartbeat that is under way, and the
@@ -58,8 +62,9 @@ pub fn config(name: &str, kept: u64) -> openraft::Config {
     openraft::Config {
         cluster_name: name.to_owned(),
         heartbeat_interval: HEARTBEAT_MS,
-        election_timeout_min: ELECTION_MIN_MS,
-        election_timeout_max: ELECTION_MAX_MS,
+        // Without elections of its own, openraft has only these uses for the two time-outs.
+        election_timeout_min: VOTE_TIME_MAX_MS,
+        election_timeout_max: LEADER_LEASE_MS,
         max_payload_entries: PAYLOAD_ENTRIES_MAX,
         // openraft takes no snapshots by itself. They are scheduled across all shards, by how much
         // of the log each one needs.
@@ -386,7 +391,8 @@ fn fatal(stop: &StopReason, error: &impl std::fmt::Display) -> ReplicatorError {
 }
 
 /// Sends a request to openraft without waiting. That fails if the group has ended, or if tens of
-/// thousands of requests are queued, which the permits of shards do not allow.
+/// thousands of requests are queued, which the permits of shards do not allow. A proposal is then
+/// answered with an error, because its callback is dropped.
 pub fn send_now(request: impl Future) {
     // A task that has used up its budget would be told to wait even for a channel with room.
     let _ = tokio::task::coop::unconstrained(request).now_or_never();

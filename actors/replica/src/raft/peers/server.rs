@@ -155,7 +155,7 @@ impl ReplicaServer {
                 let rpc = message::decode_vote(&request.body).map_err(invalid)?;
                 let answer = match voter.refusal_for(&rpc).await {
                     Some(refusal) => refusal,
-                    None => replica.vote(voter.without_own_lease(rpc)).await.map_err(stopped)?,
+                    None => replica.vote(voter.past_lease(rpc).await).await.map_err(stopped)?,
                 };
                 message::encode_vote_answer(&answer).map_err(invalid)
             }

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use openraft::Instant as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tallymesh_peer::{Lane, Rpc, RpcKind};
@@ -41,6 +42,8 @@ use crate::raft::{LogId, Raft, ShardRaft, Vote, VoteThreshold, candidate_of, vot
 /// that unreachable voters can come back and a replica with a longer log can start the election
 /// instead.
 pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A follower votes for nobody else for this long after it has heard from its leader.
+pub const FOLLOWER_LEASE: Duration = Duration::from_millis(1_500);
 /// Time limit for asking another voter for its status. After that it counts as unreachable.
 const VOTER_STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -208,14 +211,20 @@ impl Voter {
         Some(VoteResponse::new(vote_for(newest.term, newest.voted_for), last, false))
     }
 
-    /// Lets a leader vote for a successor, which openraft refuses while a majority follows it.
-    /// Members only campaign when they were asked to or a majority has lost the leader, and their
-    /// term would depose it anyway. No read relies on the lease.
-    pub(super) fn without_own_lease(
+    /// Lets a request get past openraft's lease, unless [`FOLLOWER_LEASE`] holds. So a leader votes
+    /// for a successor even while a majority follows it. Members only campaign when they were asked
+    /// to or a majority has lost the leader, and their term would depose it anyway. No read relies
+    /// on a lease.
+    pub(super) async fn past_lease(
         &self,
         request: VoteRequest<ShardRaft>,
     ) -> VoteRequest<ShardRaft> {
-        VoteRequest { leadership_transfer_from: self.won_vote(), ..request }
+        let state =
+            self.0.raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified()));
+        let Ok((vote, heard_at)) = state.await else { return request };
+        let follows = vote.leader_id.voted_for != self.0.me
+            && heard_at.is_some_and(|at| at.elapsed() < FOLLOWER_LEASE);
+        VoteRequest { leadership_transfer_from: (!follows).then_some(vote), ..request }
     }
 
     /// The current vote, if this replica has won it. A stored vote is never read as committed, so

@@ -25,6 +25,39 @@ async fn leader_that_a_majority_follows_votes_for_a_successor_with_its_whole_log
     }
 }
 
+/// On slow disks, the answers of followers take longer than their lease.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_the_lease_of_its_followers_a_leader_still_takes_writes_and_they_vote_for_another() {
+    let nodes = cluster().await;
+    let all: Vec<&Node> = nodes.iter().collect();
+    let last = write(&all, &encode_tick(1)).await.index;
+    for node in &nodes {
+        reach(node, last).await;
+    }
+    let old = leader(all.iter().copied()).await;
+    let term = old.replica.leadership().term;
+    let rest = cut_off(&nodes, old);
+    let [voter, candidate] = rest[..] else { panic!("two followers") };
+    for follower in [voter, candidate] {
+        while RaftReplica::hears_leader(follower.replica.raft(), FOLLOWER_LEASE).await {
+            tokio::time::sleep(FOLLOWER_LEASE / 30).await;
+        }
+    }
+
+    let _undecided = old.replica.propose(encode_tick(2));
+    let wait = old.replica.raft().wait(Some(TIMEOUT));
+    wait.log_index_at_least(Some(last + 1), "takes the write").await.expect("in time");
+
+    let server = ReplicaServer::new(voter.replica.voter(Arc::new(voter.peers.clone())));
+    let vote = Vote::new(term + 1, candidate.id.member());
+    let request = message::encode_vote(&VoteRequest::new(vote, Some(codec::log_id(term, last))));
+    let answer = asked(&server, RpcKind::Vote, request.expect("encodes")).await.expect("answers");
+    assert!(message::decode_vote_answer(&answer).expect("an answer").vote_granted);
+    for node in &nodes {
+        node.end().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_that_only_recorded_a_term_votes_for_nobody_in_it_but_follows_its_leader() {
     let node = Node::start(9).await;
@@ -56,10 +89,9 @@ async fn transfer_target_of_five_leads_the_next_term_once_the_voters_released_th
     // The followers still hear their leader, so they refuse to vote for anyone.
     let ask =
         VoteRequest::new(Vote::new(term + 1, target.id.member()), Some(codec::log_id(term, last)));
-    assert!(
-        !others[0].replica.raft().vote(ask.clone()).await.expect("answers").vote_granted,
-        "the lease"
-    );
+    let voter = others[0].replica.voter(Arc::new(others[0].peers.clone()));
+    let answer = others[0].replica.raft().vote(voter.past_lease(ask.clone()).await).await;
+    assert!(!answer.expect("answers").vote_granted, "the lease");
     for node in &others {
         assert!(node.replica.release_lease(term, target.id.member()).await);
     }
