@@ -92,10 +92,12 @@ impl Running {
 
     /// Shards whose replica has stopped, with the reason.
     pub fn stopped(&self) -> Vec<(ShardId, String)> {
-        self.replicas
-            .iter()
-            .filter_map(|(shard, replica)| Some((*shard, replica.raft.status().stopped?)))
-            .collect()
+        let stopped = self.replicas.iter().filter_map(|(shard, replica)| {
+            // A real fleet would rebuild such a replica.
+            let damaged = || Some(format!("{} is damaged", replica.files.damaged().first()?.name));
+            Some((*shard, replica.raft.status().stopped.or_else(damaged)?))
+        });
+        stopped.collect()
     }
 }
 

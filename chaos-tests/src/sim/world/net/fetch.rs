@@ -81,7 +81,10 @@ async fn bring(
             .node(from)
             .and_then(|node| node.running())
             .and_then(|running| Some(running.replicas.get(&shard)?.files.clone()));
-        let bytes = theirs.ok_or("the sender is gone")?.read(file).map_err(|e| e.to_string())?;
+        let theirs = theirs.ok_or("the sender is gone")?;
+        // A real sender, too, verifies its files after it has given a damaged one.
+        let read = theirs.read(file).inspect_err(|_| drop(theirs.is_damaged(file)));
+        let bytes = read.map_err(|e| e.to_string())?;
         let end = (at + BLOCK_BYTES).min(bytes.len());
         arriving.append(&bytes[at..end]).map_err(|e| e.to_string())?;
         *world.given.lock().entry((from, me, shard)).or_default() += (end - at) as u64;
