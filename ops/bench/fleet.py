@@ -5,6 +5,7 @@
     ops/bench/fleet.py target/release/tallymesh back --events 6000000
     ops/bench/fleet.py target/release/tallymesh rejoin --events 6000000 --offer 100000 --set peer.bulk_rate=32MiB
     ops/bench/fleet.py target/release/tallymesh restart --sync-ms 150
+    ops/bench/fleet.py target/release/tallymesh slow --sync-ms 1000
     ops/bench/fleet.py target/release/tallymesh upgrade --old ../older/target/release/tallymesh
 
 cost: one node alone, three nodes with one copy of each shard, and three with three, each on new directories; the same events go through one of the nodes, and the
@@ -12,6 +13,7 @@ CPU of all of them is read. back: of three nodes with three copies one is killed
 new place. Timed until every shard has all three copies and none lacks an entry. upgrade: three nodes of an older build take events all the time; one is restarted
 with the newer build, goes back to the older, and then all are restarted with the newer, one by one; in the end every node has to have counted every event once.
 rejoin: like back, but events keep coming while the node catches up. restart: each node in turn gets SIGTERM and is started again while events come.
+slow: three writers send for 25 s to three nodes whose disks have just become slow; with --slow-nodes 1, only one of them has.
 """
 
 import argparse
@@ -33,6 +35,7 @@ import uuid
 READY_WITHIN_S = 60
 STOP_WITHIN_S = 30
 WHOLE_WITHIN_S = 300
+SLOW_WRITING_S = 25
 SENDERS = 4
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -289,10 +292,39 @@ def restart(binary, args):
 
     with tempfile.TemporaryDirectory() as directory:
         if args.sync_ms:
-            source, library = pathlib.Path(__file__).with_name("slow-sync.c"), f"{directory}/slow-sync.so"
-            subprocess.run(["cc", "-shared", "-fPIC", f"-DSYNC_MS={args.sync_ms}", source, "-o", library], check=True)
-            os.environ["LD_PRELOAD"] = library
+            os.environ["LD_PRELOAD"] = slow_syncs(args.sync_ms, directory, switch=directory)
         with_fleet(binary, 3, 3, in_turn, args.set)
+
+
+def slow_syncs(sync_ms, directory, switch):
+    """Returns the path of a library that makes each sync of a process this much slower while `switch` exists."""
+    source, library = pathlib.Path(__file__).with_name("slow-sync.c"), f"{directory}/slow-sync.so"
+    subprocess.run(["cc", "-shared", "-fPIC", f"-DSYNC_MS={sync_ms}", f'-DSWITCH="{switch}"', source, "-o", library], check=True)
+    return library
+
+
+def slow(binary, args):
+    def write(fleet):
+        switch = fleet.directory / "slow"
+        library = slow_syncs(args.sync_ms, fleet.directory, switch)
+        fleet.wait_until_whole()
+        fleet.stop()
+        for command in fleet.commands[:args.slow_nodes]:
+            command[:0] = ["env", f"LD_PRELOAD={library}"]
+        fleet.start()
+        fleet.wait_until_whole()
+        time.sleep(2 * args.settle)
+        switch.touch()
+        writers = Writers(fleet)
+        try:
+            time.sleep(SLOW_WRITING_S)
+            print(f"{writers.acked} events acked in {SLOW_WRITING_S} s; longest time without an ack {writers.take_gap():.2f} s", flush=True)
+        finally:
+            switch.unlink()
+            writers.stop()
+        check_counts(fleet, writers)
+
+    with_fleet(binary, 3, 3, write, args.set)
 
 
 def upgrade(binary, args):
@@ -365,7 +397,7 @@ def rejoin(binary, args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=pathlib.Path, help="a release build")
-    parser.add_argument("what", choices=["cost", "back", "rejoin", "restart", "upgrade"])
+    parser.add_argument("what", choices=["cost", "back", "rejoin", "restart", "slow", "upgrade"])
     parser.add_argument("--old", type=pathlib.Path, help="upgrade: the build to begin with")
     parser.add_argument("--nodes", type=int, default=3, choices=[3, 5], help="upgrade: nodes, each with a copy of every shard")
     parser.add_argument("--stream", default="sparse", choices=["sparse", "dense"])
@@ -374,9 +406,10 @@ def main():
     parser.add_argument("--settle", type=float, default=5, help="seconds between the fleet's founding and the first event")
     parser.add_argument("--offer", type=int, default=100_000, help="rejoin: events a second while the node catches up")
     parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="a setting of all nodes")
-    parser.add_argument("--sync-ms", type=int, default=0, help="restart: makes each sync this much slower (Linux, needs cc)")
+    parser.add_argument("--sync-ms", type=int, default=0, help="restart, slow: makes each sync this much slower (Linux, needs cc)")
+    parser.add_argument("--slow-nodes", type=int, default=3, choices=[1, 2, 3], help="slow: how many nodes have such a disk")
     args = parser.parse_args()
-    {"cost": cost, "back": back, "rejoin": rejoin, "restart": restart, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
+    {"cost": cost, "back": back, "rejoin": rejoin, "restart": restart, "slow": slow, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
 
 
 if __name__ == "__main__":
