@@ -108,13 +108,16 @@ pub struct KindCount {
 }
 
 impl KindCounts {
-    /// Counts a run of fewer than 2^32 events, whose kinds are below `kinds_count`. The result is in
-    /// the order of the first events, so an answer gets its groups as it would one by one.
-    pub fn of(&mut self, kinds: impl Iterator<Item = u32>, kinds_count: usize) -> &[KindCount] {
-        if self.counts.len() < kinds_count {
-            self.counts.resize(kinds_count, 0);
-            self.found.resize(kinds_count + 1, KindCount::default());
-        }
+    /// Counts a run of fewer than 2^32 `events`, whose kinds are below `kinds_count`. The result is
+    /// in the order of the first events, so an answer gets its groups as it would one by one.
+    pub fn of(
+        &mut self,
+        kinds: impl Iterator<Item = u32>,
+        kinds_count: usize,
+        events: usize,
+    ) -> &[KindCount] {
+        self.counts.resize(self.counts.len().max(kinds_count), 0);
+        self.found.resize(self.found.len().max(kinds_count.min(events) + 1), KindCount::default());
         let (counts, found) = (&mut self.counts[..], &mut self.found[..]);
         let (mut different, mut first) = (0, 0);
         kinds.for_each(|kind| {

@@ -1,9 +1,10 @@
-//! Remembers the kind of each event, so that a query that is repeated, as those of dashboards are,
-//! need not decompress and search the properties again. One that only counts need not read the
-//! events at all.
+//! Remembers which events agree in their home keys and in some properties, so that a query that is
+//! repeated, as those of dashboards are, need not decompress and search the properties again. One
+//! that only counts need not read the events at all.
 //!
-//! Each signature (see [`super::kinds`]) gets a *code*, and each event that was read keeps the code
-//! of its signature, by its number. None of this is part of a shard's state.
+//! Each *signature*, which is a home key or the properties of an event ([`super::kinds`]), gets a
+//! *code*. Each event that was read keeps its two codes, by its number. None of this is part of a
+//! shard's state.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -11,76 +12,79 @@ use std::ops::Range;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use parking_lot::Mutex;
-use tallymesh_protocol::query::events::Deciding;
 
 /// The code of an event that has not been read, or for whose signature there was no room.
 pub(super) const UNKNOWN: u16 = 0;
-/// The code of an event of another tenant.
-pub(super) const FOREIGN: u16 = 1;
 /// The code of the first signature.
-const FIRST: u16 = 2;
+const FIRST: u16 = 1;
 /// Number of events whose codes are allocated together.
 const PAGE_EVENTS: usize = 4_096;
 const PAGE_BYTES: usize = PAGE_EVENTS * size_of::<u16>();
-/// Maximum size of the codes of events for one shape, in bytes. It is enough for a shard's part of
-/// the default `lake.raw`.
+/// Maximum size of the codes of events in one [`Codes`], in bytes. It is enough for a shard's part
+/// of the default `lake.raw`.
 const PAGES_BYTES_MAX: usize = 4 << 20;
-/// Maximum size of the signatures for one shape, in bytes.
+/// Maximum size of the signatures in one [`Codes`], in bytes.
 const SIGNATURES_BYTES_MAX: usize = 2 << 20;
 /// Memory for a signature besides its own bytes, here and in a query, in bytes.
 const SIGNATURE_OVERHEAD_BYTES: usize = 48;
-/// Limits of what a shard keeps between queries: bytes, and shapes.
-const CACHE_BYTES_MAX: usize = PAGES_BYTES_MAX + SIGNATURES_BYTES_MAX;
-const CACHE_SHAPES_MAX: usize = 32;
+/// Limits of what a shard keeps between queries: bytes, and lists of properties.
+const CACHE_BYTES_MAX: usize = 2 * (PAGES_BYTES_MAX + SIGNATURES_BYTES_MAX);
+const CACHE_LISTS_MAX: usize = 32;
 
 const _: () =
     assert!(SIGNATURES_BYTES_MAX / SIGNATURE_OVERHEAD_BYTES < (u16::MAX - FIRST) as usize);
 
-/// What tells kinds of events apart. Queries of the same shape share their codes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Shape {
-    pub tenant: String,
-    pub deciding: Deciding,
+/// The codes for one list of properties. All queries by these share them, whatever their tenant,
+/// names and filters. Each list has its own codes of keys, so that it can be taken out alone.
+#[derive(Default)]
+pub(super) struct Coded {
+    names: Vec<String>,
+    pub keys: Codes,
+    pub properties: Codes,
 }
 
 /// The codes that a shard keeps between queries. The least recently used come first.
 #[derive(Default)]
-pub(crate) struct CodeCache(Mutex<VecDeque<Codes>>);
+pub(crate) struct CodeCache(Mutex<VecDeque<Coded>>);
 
 impl CodeCache {
-    /// Takes the codes for this shape out, so that no query waits for another. Those of events
-    /// before `numbers` are dropped.
-    pub(super) fn take(&self, shape: Shape, numbers: Range<u64>) -> Codes {
+    /// Takes the codes for these properties out, so that no query waits for another. Those of
+    /// events before `numbers` are dropped.
+    pub(super) fn take(&self, names: &[String], numbers: Range<u64>) -> Coded {
         let found = {
             let mut all = self.0.lock();
-            all.iter().position(|codes| codes.shape == shape).and_then(|at| all.remove(at))
+            all.iter().position(|coded| coded.names == names).and_then(|at| all.remove(at))
         };
-        let mut codes = found.unwrap_or_else(|| Codes { shape, ..Codes::default() });
-        codes.cover(numbers);
-        codes
+        let mut coded =
+            found.unwrap_or_else(|| Coded { names: names.to_vec(), ..Coded::default() });
+        coded.keys.cover(numbers.clone());
+        coded.properties.cover(numbers);
+        coded
     }
 
-    /// Keeps codes for the next query.
-    pub(super) fn put(&self, codes: Codes) {
-        // Signatures that come later would never get a code.
-        if codes.is_full() {
+    /// Keeps codes for the next query, unless they are full: signatures that come later would never
+    /// get one.
+    pub(super) fn put(&self, mut coded: Coded) {
+        if coded.properties.is_full() {
             return;
         }
+        if coded.keys.is_full() {
+            coded.keys = Codes::default();
+        }
+        let bytes = |coded: &Coded| coded.keys.bytes() + coded.properties.bytes();
         let mut all = self.0.lock();
-        all.retain(|other| other.shape != codes.shape);
-        all.push_back(codes);
-        while all.len() > CACHE_SHAPES_MAX
-            || all.iter().map(Codes::bytes).sum::<usize>() > CACHE_BYTES_MAX
+        all.retain(|other| other.names != coded.names);
+        all.push_back(coded);
+        while all.len() > CACHE_LISTS_MAX || all.iter().map(bytes).sum::<usize>() > CACHE_BYTES_MAX
         {
             all.pop_front();
         }
     }
 }
 
-/// The codes of a shard's events for one shape.
+/// Signatures, and the code of one of them for each event of a shard.
 #[derive(Default)]
 pub(super) struct Codes {
-    shape: Shape,
     /// All signatures, one after the other in the order of their codes.
     signatures: Vec<u8>,
     /// Where each of them is.
@@ -104,10 +108,6 @@ fn by_pages(numbers: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
 }
 
 impl Codes {
-    pub fn shape(&self) -> &Shape {
-        &self.shape
-    }
-
     /// One more than the highest code.
     pub fn end(&self) -> u16 {
         FIRST + self.places.len() as u16
@@ -184,7 +184,7 @@ impl Codes {
         Some(FIRST + at)
     }
 
-    /// The signature that has this code. It is empty for [`UNKNOWN`] and [`FOREIGN`].
+    /// The signature that has this code. It is empty for [`UNKNOWN`].
     pub fn signature(&self, code: u16) -> &[u8] {
         let place = code.checked_sub(FIRST).and_then(|at| self.places.get(usize::from(at)));
         place.map_or(&[], |place| &self.signatures[place.start as usize..place.end as usize])
@@ -197,9 +197,8 @@ mod tests {
 
     const PAGE: u64 = PAGE_EVENTS as u64;
 
-    fn by(name: &str) -> Shape {
-        let deciding = Deciding { properties: vec![name.to_owned()], ..Deciding::default() };
-        Shape { deciding, ..Shape::default() }
+    fn take(cache: &CodeCache, name: &str, numbers: Range<u64>) -> Coded {
+        cache.take(&[name.to_owned()], numbers)
     }
 
     fn listed(codes: &Codes, numbers: Range<u64>) -> Vec<u16> {
@@ -209,14 +208,14 @@ mod tests {
     #[test]
     fn codes_stay_with_their_events_while_the_oldest_events_leave() {
         let (cache, code_of) = (CodeCache::default(), |number| FIRST + (number % 1_000) as u16);
-        let mut codes = cache.take(by("page"), 5 * PAGE + 7..8 * PAGE + 1);
-        codes.set(5 * PAGE + 7, &Vec::from_iter((5 * PAGE + 7..=8 * PAGE).map(code_of)));
-        cache.put(codes);
-        let other = cache.take(by("plan"), 0..9 * PAGE);
-        assert_eq!(listed(&other, 8 * PAGE..8 * PAGE + 1), [UNKNOWN]);
-        cache.put(cache.take(by("page"), 7 * PAGE + 1..9 * PAGE));
+        let mut coded = take(&cache, "page", 5 * PAGE + 7..8 * PAGE + 1);
+        coded.keys.set(5 * PAGE + 7, &Vec::from_iter((5 * PAGE + 7..=8 * PAGE).map(code_of)));
+        cache.put(coded);
+        let other = take(&cache, "plan", 0..9 * PAGE);
+        assert_eq!(listed(&other.keys, 8 * PAGE..8 * PAGE + 1), [UNKNOWN]);
+        cache.put(take(&cache, "page", 7 * PAGE + 1..9 * PAGE));
         // This query was pinned before the last one.
-        let mut codes = cache.take(by("page"), 5 * PAGE..8 * PAGE);
+        let mut codes = take(&cache, "page", 5 * PAGE..8 * PAGE).keys;
         codes.set(6 * PAGE, &[9]);
         let is_kept = |number| (7 * PAGE..=8 * PAGE).contains(&number);
         let right = |number| if is_kept(number) { code_of(number) } else { UNKNOWN };
@@ -230,21 +229,31 @@ mod tests {
     fn memory_is_bounded() {
         let cache = CodeCache::default();
         for name in ["first", "second"] {
-            let mut codes = cache.take(by(name), 0..1_000 * PAGE);
-            (0..1_000).for_each(|page| codes.set(page * PAGE, &[FOREIGN]));
-            assert_eq!(codes.pages_bytes, PAGES_BYTES_MAX);
-            cache.put(codes);
+            let mut coded = take(&cache, name, 0..1_000 * PAGE);
+            for codes in [&mut coded.keys, &mut coded.properties] {
+                (0..1_000).for_each(|page| codes.set(page * PAGE, &[FIRST]));
+                assert_eq!(codes.pages_bytes, PAGES_BYTES_MAX);
+            }
+            cache.put(coded);
         }
-        let has = |name| listed(&cache.take(by(name), 0..1), 0..1) == [FOREIGN];
+        let has = |name| listed(&take(&cache, name, 0..1).properties, 0..1) == [FIRST];
         assert!(!has("first") && has("second"));
 
-        let mut codes = cache.take(by("order"), 0..1);
-        let given = (0..100_000u32).filter_map(|order| codes.of_signature(&order.to_le_bytes()));
-        let given: Vec<u16> = given.collect();
-        assert!(given.len() < 50_000 && given.iter().copied().eq(FIRST..codes.end()));
-        assert_eq!(codes.of_signature(&7u32.to_le_bytes()), Some(given[7]));
-        assert_eq!(codes.signature(given[7]), 7u32.to_le_bytes());
-        cache.put(codes);
+        let fill = |codes: &mut Codes| {
+            let given = (0..100_000u32).filter_map(|n| codes.of_signature(&n.to_le_bytes()));
+            let given: Vec<u16> = given.collect();
+            assert!(given.len() < 50_000 && given.iter().copied().eq(FIRST..codes.end()));
+            assert_eq!(codes.of_signature(&7u32.to_le_bytes()), Some(given[7]));
+            assert_eq!(codes.signature(given[7]), 7u32.to_le_bytes());
+        };
+        let mut coded = take(&cache, "order", 0..1);
+        fill(&mut coded.keys);
+        coded.properties.set(0, &[FIRST]);
+        cache.put(coded);
+        let mut coded = take(&cache, "order", 0..1);
+        assert_eq!((coded.keys.end(), listed(&coded.properties, 0..1)), (FIRST, vec![FIRST]));
+        fill(&mut coded.properties);
+        cache.put(coded);
         assert!(cache.0.lock().is_empty(), "the next query starts afresh");
     }
 }

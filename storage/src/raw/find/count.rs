@@ -14,12 +14,15 @@ use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::query::events::{Deciding, EventMatcher, ShardEventsQuery};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
-use super::codes::{Shape, UNKNOWN};
-use super::kinds::{HAS_WEIGHT, IS_CUT, Kinds, begin_signature};
+use super::codes::{Coded, UNKNOWN};
+use super::kinds::{HAS_WEIGHT, IS_CUT, Kinds, KnownKey, NO_CLASS};
 use super::{Outline, PinnedRaw, RawOpener};
 use crate::raw::part::RawPart;
-use crate::raw::tally::{Counted, KindCounts, Row, Tally};
+use crate::raw::tally::{Counted, KindCounts, Row, Tally, Verdict};
 use crate::windows::{Remaining, ScanStopped};
+
+/// Number of classes times codes of properties up to which events are counted by their codes alone.
+const COUNTED_KINDS_MAX: usize = 1 << 18;
 
 /// What a query needs of events besides their time and weight.
 pub(crate) struct Needs {
@@ -66,21 +69,17 @@ impl PinnedRaw {
             should_stop,
         };
         if remaining.begin() {
-            let mut deciding = needs.deciding.clone();
-            // In these cases `arrivals` depends on the name.
-            deciding.name |= asked.names.is_some() || !self.own.is_none();
-            let names = PropertyNames::new(deciding.properties.clone());
-            let shape = Shape { tenant: asked.tenant.clone(), deciding };
-            let codes = self.codes.take(shape, self.first_held..self.next);
+            let names = PropertyNames::new(needs.deciding.properties.clone());
+            let coded = self.codes.take(names.all(), self.first_held..self.next);
             let mut batches = Batches {
                 counted: &counted,
                 first: self.first,
                 names: &names,
-                kinds: Kinds::new(codes, &names, &arrivals),
+                kinds: Kinds::new(coded, &counted, &asked.tenant, &names),
                 scratch: Scratch::default(),
             };
             let read = batches.count_all(self, asked, tally);
-            self.codes.put(batches.kinds.codes);
+            self.codes.put(batches.kinds.coded);
             read?;
         }
         while let Some((_, file)) = remaining.open_next(open) {
@@ -104,12 +103,14 @@ struct Batches<'a> {
 #[derive(Default)]
 struct Scratch {
     counts: KindCounts,
-    /// For each key of the batch, its class.
-    classes: Vec<u16>,
-    /// For each stored event, its position in the batch and its code.
+    /// The verdict on each kind that `counts` has found, and its number of events.
+    judged: Vec<(Verdict, u32)>,
+    /// For each key of the batch.
+    keys: Vec<KnownKey>,
+    /// For each stored event, its position in the batch and a code.
     places: Vec<usize>,
     codes: Vec<u16>,
-    /// The stored events that may be asked for.
+    /// The stored events that are asked for.
     chosen: Vec<usize>,
     buffers: Buffers,
 }
@@ -146,14 +147,15 @@ impl<'a> Properties<'a> {
         (spans.len() == events).then_some(Self { spans, texts, signer, signature })
     }
 
-    /// The full signature of an event. Call it in the order of the events. `None` if the batch is
+    /// The signature of an event. Call it in the order of the events. `None` if the batch is
     /// damaged.
     #[inline]
-    fn sign(&mut self, place: usize, class: u16, weight: u64) -> Option<&[u8]> {
+    fn sign(&mut self, place: usize, weight: u64) -> Option<&[u8]> {
         let span = self.spans[place];
         let flags =
             (u8::from(span.is_cut()) * IS_CUT) | (u8::from(weight != WEIGHT_ONE) * HAS_WEIGHT);
-        begin_signature(self.signature, class, flags);
+        self.signature.clear();
+        self.signature.push(flags);
         if let Some(signer) = self.signer.as_mut().filter(|_| !span.is_cut()) {
             signer.sign(span.range().unwrap_or_default(), self.signature)?;
         }
@@ -193,35 +195,48 @@ impl Batches<'_> {
         if counted.taken.within(numbers.start, numbers.end) > 0 {
             return Ok(false);
         }
-        let codes = kinds.codes.of_events(numbers).flatten().map(|code| u32::from(*code));
-        let found = scratch.counts.of(codes, kinds.codes.end().into());
+        kinds.classify_codes();
+        let (Coded { keys, properties, .. }, classes) = (&kinds.coded, kinds.class_by_code());
+        let codes_end = u32::from(properties.end());
+        let kinds_count = kinds.classes_end() * codes_end as usize;
+        if kinds_count > COUNTED_KINDS_MAX {
+            return Ok(false);
+        }
+        let events = (numbers.end - numbers.start) as usize;
+        let pieces = keys.of_events(numbers.clone()).zip(properties.of_events(numbers));
+        let all = pieces.flat_map(|(keys, codes)| keys.iter().zip(codes));
+        let all = all.map(|(key, code)| classes[usize::from(*key)] * codes_end + u32::from(*code));
         let (first_ms, last_ms) = of.arrivals_ms.into_inner();
-        let has_any = |times: &Range<i64>| times.start <= last_ms && first_ms < times.end;
-        let has_all = |times: &Range<i64>| times.start <= first_ms && last_ms < times.end;
-        for code in found.iter().map(|of_kind| of_kind.kind as u16) {
-            let kind = kinds.get(code);
-            if has_any(&kind.arrivals)
-                && !(has_all(&kind.arrivals)
-                    && kind.flags == Some(0)
-                    && kinds.verdict(code, tally)?.allows_count())
-            {
+        scratch.judged.clear();
+        for of_kind in scratch.counts.of(all, kinds_count, events) {
+            let (class, code) = (of_kind.kind / codes_end, (of_kind.kind % codes_end) as u16);
+            let arrivals = kinds.arrivals(class);
+            if last_ms < arrivals.start || arrivals.end <= first_ms {
+                continue;
+            }
+            let has_all = arrivals.start <= first_ms && last_ms < arrivals.end;
+            if !has_all || class == NO_CLASS || kinds.flags(code) != Some(0) {
                 return Ok(false);
             }
-        }
-        for of_kind in found {
-            let code = of_kind.kind as u16;
-            if has_any(&kinds.get(code).arrivals) {
-                let verdict = kinds.verdict(code, tally)?;
-                tally.add_count(&verdict, bucket, of_kind.events.into())?;
+            let verdict = kinds.verdict(class, code, tally)?;
+            if !verdict.allows_count() {
+                return Ok(false);
             }
+            scratch.judged.push((verdict, of_kind.events));
+        }
+        for (verdict, events) in &scratch.judged {
+            tally.add_count(verdict, bucket, u64::from(*events))?;
         }
         Ok(true)
     }
 
-    /// Lists the stored events of a part with their codes. Those without one get that of their
-    /// class.
+    /// Looks up the keys of a batch, lists its stored events, and remembers their keys.
     fn list(&mut self, part: &RawPart, batch: &ArchivedShardBatch) {
-        let Self { kinds, scratch: Scratch { classes, places, codes, .. }, .. } = self;
+        let Self { kinds, scratch: Scratch { keys, places, codes, .. }, .. } = self;
+        kinds.forget_if_large();
+        let hashes = batch.key_hashes.iter().enumerate();
+        keys.clear();
+        keys.extend(hashes.map(|(at, hash)| kinds.key(hash.to_native(), || batch.key(at))));
         places.clear();
         places.extend(0..batch.keys.len());
         if !part.skipped.is_empty() {
@@ -229,17 +244,8 @@ impl Batches<'_> {
             places.retain(|place| skipped.next_if(|at| **at as usize == *place).is_none());
         }
         codes.clear();
-        let numbers = part.first..part.first + places.len() as u64;
-        kinds.codes.of_events(numbers).for_each(|piece| codes.extend_from_slice(piece));
-        if !codes.contains(&UNKNOWN) {
-            return;
-        }
-        let hashes = batch.key_hashes.iter().enumerate();
-        classes.clear();
-        classes.extend(hashes.map(|(at, hash)| kinds.class_of(hash.to_native(), || batch.key(at))));
-        for (code, place) in codes.iter_mut().zip(places).filter(|(code, _)| **code == UNKNOWN) {
-            *code = classes[batch.keys[*place].to_native() as usize];
-        }
+        codes.extend(places.iter().map(|place| keys[batch.keys[*place].to_native() as usize].code));
+        kinds.coded.keys.set(part.first, codes);
     }
 
     fn count_part(&mut self, part: &RawPart, tally: &mut impl Tally) -> Result<(), ScanStopped> {
@@ -249,10 +255,19 @@ impl Batches<'_> {
         let batch = check_but_keys(&part.batch).map_err(|_| ScanStopped::History)?;
         self.list(part, batch);
         let Self { counted, first, names, kinds, scratch } = self;
-        let Scratch { places, codes, chosen, buffers, .. } = scratch;
+        let Scratch { keys, places, codes, chosen, buffers, .. } = scratch;
+        let key_of = |place: usize| batch.keys[place].to_native() as usize;
+        let arrivals = places.iter().map(|place| kinds.arrivals(keys[key_of(*place)].class));
+        let chosen = choose(arrivals, part.arrived_ms, chosen);
+        if chosen.is_empty() {
+            return Ok(());
+        }
+        codes.clear();
+        let numbers = part.first..part.first + places.len() as u64;
+        kinds.coded.properties.of_events(numbers).for_each(|piece| codes.extend_from_slice(piece));
         let mut properties =
             LazyCell::new(|| Properties::open(&part.batch, batch.keys.len(), names, buffers));
-        for &stored in choose(codes, kinds, part.arrived_ms, chosen) {
+        for &stored in chosen {
             let (place, number) = (places[stored], part.first + stored as u64);
             if number < *first || counted.taken.has(number) {
                 continue;
@@ -273,49 +288,39 @@ impl Batches<'_> {
                 is_cut: false,
             };
             let code = &mut codes[stored];
-            if *code != UNKNOWN && kinds.get(*code).flags.is_none() {
-                let signed = properties.as_mut().and_then(|of| of.sign(place, *code, row.weight));
-                *code = kinds.kind_of(signed.ok_or(ScanStopped::History)?).unwrap_or(*code);
+            if *code == UNKNOWN {
+                let signed = properties.as_mut().and_then(|read| read.sign(place, row.weight));
+                *code = kinds.code_of(signed.ok_or(ScanStopped::History)?);
             }
-            if let Some(flags) = kinds.get(*code).flags {
+            let verdict = if let Some(flags) = kinds.flags(*code) {
                 row.is_cut = flags & IS_CUT != 0;
-                let verdict = kinds.verdict(*code, tally)?;
-                tally.add(&verdict, &row)?;
-                continue;
-            }
-            // There was no room for the event's kind, or even for its class.
-            let key = KeyView::parse(batch.key(batch.keys[place].to_native() as usize));
-            let Some(key) = key.filter(|key| kinds.arrivals_of(key).contains(&part.arrived_ms))
-            else {
-                continue;
+                kinds.verdict(keys[key_of(place)].class, *code, tally)?
+            } else {
+                let read = properties.as_ref().ok_or(ScanStopped::History)?;
+                row.is_cut = read.spans[place].is_cut();
+                let raw = RawRow { properties: read.text_of(place), ..RawRow::default() };
+                let event = KeyView::parse(batch.key(key_of(place)))
+                    .and_then(|key| raw.event(&key, time_ms, row.value, row.weight));
+                tally.judge(&event.ok_or(ScanStopped::History)?)
             };
-            let properties = properties.as_ref().ok_or(ScanStopped::History)?;
-            row.is_cut = properties.spans[place].is_cut();
-            let raw = RawRow { properties: properties.text_of(place), ..RawRow::default() };
-            let event = raw.event(&key, time_ms, row.value, row.weight);
-            let verdict = tally.judge(&event.ok_or(ScanStopped::History)?);
             tally.add(&verdict, &row)?;
         }
-        kinds.codes.set(part.first, codes);
+        kinds.coded.properties.set(part.first, codes);
         Ok(())
     }
 }
 
-/// Lists the positions of the codes whose events count if they arrived at `arrived_ms`.
-fn choose<'c>(
-    codes: &[u16],
-    kinds: &Kinds<'_>,
+/// Lists the positions of the ranges that contain `arrived_ms`.
+fn choose<'c, 'r>(
+    arrivals: impl ExactSizeIterator<Item = &'r Range<i64>>,
     arrived_ms: i64,
     chosen: &'c mut Vec<usize>,
 ) -> &'c [usize] {
-    if chosen.len() < codes.len() {
-        chosen.resize(codes.len(), 0);
-    }
+    chosen.resize(chosen.len().max(arrivals.len()), 0);
     let mut count = 0;
-    for (at, code) in codes.iter().enumerate() {
+    for (at, arrivals) in arrivals.enumerate() {
         // Names come in no order. Overwriting an event is cheaper than a mispredicted branch.
         chosen[count] = at;
-        let arrivals = &kinds.get(*code).arrivals;
         count += usize::from((arrivals.start <= arrived_ms) & (arrived_ms < arrivals.end));
     }
     &chosen[..count]

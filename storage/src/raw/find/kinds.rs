@@ -1,12 +1,9 @@
-//! The kinds of events that a query meets in batches. Events are of one kind if they have the same
-//! *signature*, of which there are two sorts:
+//! The kinds of events that a query meets in batches. Events are of one *kind* if their keys are of
+//! one class and their properties have one code.
 //!
-//! - A *class* is what can be said without decompressing the properties. Its signature is
-//!   [`UNKNOWN`], followed by a home key in which all that does not decide is blank.
-//! - A full signature has the code of a class, one byte of flags, and the deciding properties as
-//!   they were sent.
-//!
-//! An event can be rebuilt from its full signature, well enough to be judged.
+//! - Home keys are of one *class* if the query cannot tell them apart.
+//! - The signature of properties is a byte of flags, and the deciding properties as they were sent.
+//!   Together with a key of the class, that is enough to rebuild an event and judge it.
 
 use std::ops::Range;
 
@@ -14,160 +11,187 @@ use hashbrown::HashMap;
 use tallymesh_protocol::event::batch::NO_VALUE;
 use tallymesh_protocol::event::parse::PropertyNames;
 use tallymesh_protocol::event::raw::RawRow;
-use tallymesh_protocol::key::{KeyView, MetricKind, encode_key};
+use tallymesh_protocol::key::{KeyView, MetricKind, encode_dimension};
 use tallymesh_protocol::weight::WEIGHT_ONE;
 
-use super::codes::{Codes, FOREIGN, UNKNOWN};
-use crate::raw::tally::{Tally, Verdict};
+use super::codes::{Coded, UNKNOWN};
+use crate::raw::tally::{Counted, Tally, Verdict};
 use crate::windows::ScanStopped;
 
-/// Maximum length of a full signature, in bytes. Events with a longer one are judged one by one.
+/// Maximum length of the signature of properties, in bytes. Events with a longer one are judged one
+/// by one.
 const SIGNATURE_BYTES_MAX: usize = 256;
-/// Number of home keys whose classes are remembered, above which they are looked up anew.
+/// Maximum number of verdicts that are remembered. Further kinds are judged for each event.
+const VERDICTS_MAX: usize = 1 << 15;
+/// Number of home keys above which the classes and verdicts are forgotten before the next batch.
 const KEYS_MAX: usize = 1 << 15;
 
-/// Flags of a full signature: the properties were too long to be stored; the event has a weight.
+/// Flags of a signature: the properties were too long to be stored; the event has a weight.
 pub(super) const IS_CUT: u8 = 1;
 pub(super) const HAS_WEIGHT: u8 = 2;
-/// Length of the class and the flags of a full signature, in bytes.
-const HEAD_BYTES: usize = 3;
 
-/// What a query knows of the events with one code.
-#[derive(Clone)]
-pub(super) struct Kind {
-    /// The arrival times that count, UTC milliseconds. Empty if the events are not asked for.
-    pub arrivals: Range<i64>,
-    /// `None` unless the signature is a full one.
-    pub flags: Option<u8>,
-    verdict: Option<Verdict>,
+/// The class of all keys that are not asked for.
+const NOT_ASKED: u32 = 0;
+/// The class of events whose key has no code.
+pub(super) const NO_CLASS: u32 = 1;
+
+struct Class {
+    /// The arrival times that count, UTC milliseconds.
+    arrivals: Range<i64>,
+    /// One of its home keys.
+    key: Vec<u8>,
+}
+
+/// The class of a home key, and its code.
+#[derive(Clone, Copy)]
+pub(super) struct KnownKey {
+    pub class: u32,
+    pub code: u16,
 }
 
 pub(super) struct Kinds<'a> {
-    pub codes: Codes,
-    /// By code.
-    all: Vec<Kind>,
-    /// The classes of home keys, by their hashes.
-    classes: HashMap<u128, u16>,
+    pub coded: Coded,
+    counted: &'a Counted<'a>,
+    tenant: &'a str,
     names: &'a PropertyNames,
-    arrivals: &'a dyn Fn(&str) -> Range<i64>,
+    classes: Vec<Class>,
+    /// The positions in `classes`, by what their keys have in common.
+    places: HashMap<Vec<u8>, u32>,
+    /// By the code of a key, its class.
+    class_by_code: Vec<u32>,
+    /// By the hash of a key.
+    keys: HashMap<u128, KnownKey>,
+    /// By the class in the upper half, and the code of the properties in the lower.
+    verdicts: HashMap<u64, Verdict>,
 }
 
 impl<'a> Kinds<'a> {
-    /// `arrivals` is that of [`crate::raw::Counted`]. It must not tell names apart unless the shape
-    /// of the codes does.
     pub fn new(
-        codes: Codes,
+        coded: Coded,
+        counted: &'a Counted<'a>,
+        tenant: &'a str,
         names: &'a PropertyNames,
-        arrivals: &'a dyn Fn(&str) -> Range<i64>,
     ) -> Self {
-        let mut kinds = Self { codes, all: Vec::new(), classes: HashMap::new(), names, arrivals };
-        kinds.add_new();
-        kinds
-    }
-
-    /// Describes the codes that were given since the last call.
-    #[cold]
-    fn add_new(&mut self) {
-        for code in self.all.len() as u16..self.codes.end() {
-            let (arrivals, flags) = match split(self.codes.signature(code)) {
-                None if code == FOREIGN => (0..0, None),
-                // Such events have to be looked at.
-                None => (i64::MIN..i64::MAX, None),
-                Some((UNKNOWN, key)) => {
-                    (KeyView::parse_name(key).map_or(0..0, |key| self.arrivals_of(&key)), None)
-                }
-                Some((class, rest)) => (self.get(class).arrivals.clone(), rest.first().copied()),
-            };
-            self.all.push(Kind { arrivals, flags, verdict: None });
+        let class = |arrivals| Class { arrivals, key: Vec::new() };
+        Self {
+            coded,
+            counted,
+            tenant,
+            names,
+            classes: vec![class(0..0), class(i64::MIN..i64::MAX)],
+            places: HashMap::new(),
+            class_by_code: vec![NO_CLASS],
+            keys: HashMap::new(),
+            verdicts: HashMap::new(),
         }
     }
 
-    #[inline]
-    pub fn get(&self, code: u16) -> &Kind {
-        &self.all[usize::from(code)]
-    }
-
-    fn is_own(&self, key: &KeyView<'_>) -> bool {
-        key.kind == MetricKind::Default && key.tenant == self.codes.shape().tenant
-    }
-
-    /// The arrival times that count for events with this home key.
-    pub fn arrivals_of(&self, key: &KeyView<'_>) -> Range<i64> {
-        if self.is_own(key) { (self.arrivals)(key.metric) } else { 0..0 }
-    }
-
-    #[inline]
-    fn code_of(&mut self, signature: &[u8]) -> Option<u16> {
-        let code = self.codes.of_signature(signature)?;
-        if usize::from(code) >= self.all.len() {
-            self.add_new();
+    /// Keeps memory bounded. All classes that were returned before are then invalid.
+    pub fn forget_if_large(&mut self) {
+        if self.keys.len() > KEYS_MAX {
+            let coded = std::mem::take(&mut self.coded);
+            *self = Self::new(coded, self.counted, self.tenant, self.names);
         }
-        Some(code)
     }
 
-    /// The code of a home key's class, or [`UNKNOWN`] if there is no room for it.
+    /// One more than the highest class.
+    pub fn classes_end(&self) -> usize {
+        self.classes.len()
+    }
+
+    /// The arrival times that count for a class, UTC milliseconds.
     #[inline]
-    pub fn class_of<'k>(&mut self, hash: u128, key: impl FnOnce() -> &'k [u8]) -> u16 {
-        self.classes.get(&hash).copied().unwrap_or_else(|| self.learn_class(hash, key()))
+    pub fn arrivals(&self, class: u32) -> &Range<i64> {
+        &self.classes[class as usize].arrivals
     }
 
-    #[cold]
-    fn learn_class(&mut self, hash: u128, key: &[u8]) -> u16 {
-        let class = KeyView::parse(key).filter(|key| self.is_own(key)).map_or(FOREIGN, |key| {
-            let (deciding, mut signature) = (&self.codes.shape().deciding, vec![0; 2]);
-            let name = if deciding.name { key.metric } else { "" };
-            let dimensions = key.dimensions().zip(deciding.dimensions);
-            let dimensions = dimensions.map(|(text, decides)| text.filter(|_| decides));
-            encode_key(&mut signature, key.kind, key.tenant, name, dimensions);
-            self.code_of(&signature).unwrap_or(UNKNOWN)
-        });
-        if self.classes.len() >= KEYS_MAX {
-            self.classes.clear();
+    fn class_of(&mut self, bytes: &[u8]) -> u32 {
+        let key = KeyView::parse(bytes)
+            .filter(|key| key.kind == MetricKind::Default && key.tenant == self.tenant);
+        let Some(key) = key else { return NOT_ASKED };
+        let (arrivals, deciding) = ((self.counted.arrivals)(key.metric), self.counted.deciding);
+        if arrivals.is_empty() {
+            return NOT_ASKED;
         }
-        self.classes.insert(hash, class);
-        class
-    }
-
-    /// The code of a full signature from [`begin_signature`]. `None` if there is no room for it.
-    #[inline]
-    pub fn kind_of(&mut self, signature: &[u8]) -> Option<u16> {
-        if signature.len() > SIGNATURE_BYTES_MAX { None } else { self.code_of(signature) }
-    }
-
-    /// The verdict on the events with a full signature. At least one of them has to be added
-    /// afterwards (see [`Tally::judge`]).
-    #[inline]
-    pub fn verdict(&mut self, code: u16, tally: &mut impl Tally) -> Result<Verdict, ScanStopped> {
-        match self.get(code).verdict {
-            Some(verdict) => Ok(verdict),
-            None => self.judge(code, tally).ok_or(ScanStopped::History),
+        let mut common = [arrivals.start, arrivals.end].map(i64::to_le_bytes).concat();
+        encode_dimension(&mut common, deciding.name.then_some(key.metric));
+        for (text, decides) in key.dimensions().zip(deciding.dimensions) {
+            encode_dimension(&mut common, text.filter(|_| decides));
         }
+        *self.places.entry(common).or_insert_with(|| {
+            self.classes.push(Class { arrivals, key: bytes.to_vec() });
+            self.classes.len() as u32 - 1
+        })
+    }
+
+    /// Finds the classes of all keys that have codes, for [`Self::class_by_code`].
+    pub fn classify_codes(&mut self) {
+        for code in self.class_by_code.len() as u16..self.coded.keys.end() {
+            let key = self.coded.keys.signature(code).to_vec();
+            let class = self.class_of(&key);
+            self.class_by_code.push(class);
+        }
+    }
+
+    pub fn class_by_code(&self) -> &[u32] {
+        &self.class_by_code
+    }
+
+    /// Looks up a home key by its hash.
+    #[inline]
+    pub fn key<'k>(&mut self, hash: u128, key: impl FnOnce() -> &'k [u8]) -> KnownKey {
+        self.keys.get(&hash).copied().unwrap_or_else(|| self.learn_key(hash, key()))
     }
 
     #[cold]
-    fn judge(&mut self, code: u16, tally: &mut impl Tally) -> Option<Verdict> {
-        let signature = self.codes.signature(code);
-        let (_, key) = split(self.codes.signature(split(signature)?.0))?;
-        let properties = match signature.get(HEAD_BYTES..)? {
+    fn learn_key(&mut self, hash: u128, key: &[u8]) -> KnownKey {
+        let code = self.coded.keys.of_signature(key).unwrap_or(UNKNOWN);
+        let known = KnownKey { class: self.class_of(key), code };
+        self.keys.insert(hash, known);
+        known
+    }
+
+    /// The code of a signature of properties, or [`UNKNOWN`] if there is no room for it.
+    #[inline]
+    pub fn code_of(&mut self, signature: &[u8]) -> u16 {
+        let fits = signature.len() <= SIGNATURE_BYTES_MAX;
+        fits.then(|| self.coded.properties.of_signature(signature)).flatten().unwrap_or(UNKNOWN)
+    }
+
+    /// The flags of properties, or `None` for [`UNKNOWN`].
+    #[inline]
+    pub fn flags(&self, code: u16) -> Option<u8> {
+        self.coded.properties.signature(code).first().copied()
+    }
+
+    /// The verdict on a kind whose properties have a code. At least one of its events has to be
+    /// added afterwards (see [`Tally::judge`]).
+    #[inline]
+    pub fn verdict(
+        &mut self,
+        class: u32,
+        code: u16,
+        tally: &mut impl Tally,
+    ) -> Result<Verdict, ScanStopped> {
+        let kind = u64::from(class) << 32 | u64::from(code);
+        if let Some(verdict) = self.verdicts.get(&kind) {
+            return Ok(*verdict);
+        }
+        let verdict = self.judge(class, code, tally).ok_or(ScanStopped::History)?;
+        if self.verdicts.len() < VERDICTS_MAX {
+            self.verdicts.insert(kind, verdict);
+        }
+        Ok(verdict)
+    }
+
+    #[cold]
+    fn judge(&self, class: u32, code: u16, tally: &mut impl Tally) -> Option<Verdict> {
+        let properties = match self.coded.properties.signature(code).get(1..)? {
             [] => None,
             signed => Some(self.names.object_of(signed)?),
         };
+        let key = KeyView::parse(&self.classes[class as usize].key)?;
         let raw = RawRow { properties: properties.as_deref(), ..RawRow::default() };
-        let verdict = tally.judge(&raw.event(&KeyView::parse(key)?, 0, NO_VALUE, WEIGHT_ONE)?);
-        self.all[usize::from(code)].verdict = Some(verdict);
-        Some(verdict)
+        Some(tally.judge(&raw.event(&key, 0, NO_VALUE, WEIGHT_ONE)?))
     }
-}
-
-/// Begins a full signature. That of the properties follows, unless they are cut.
-#[inline]
-pub(super) fn begin_signature(signature: &mut Vec<u8>, class: u16, flags: u8) {
-    let [low, high] = class.to_le_bytes();
-    signature.clear();
-    signature.extend_from_slice(&[low, high, flags]);
-}
-
-/// The code that a signature begins with, and the rest.
-fn split(signature: &[u8]) -> Option<(u16, &[u8])> {
-    signature.split_first_chunk().map(|(code, rest)| (u16::from_le_bytes(*code), rest))
 }

@@ -14,6 +14,8 @@ use crate::limits::JSON_DEPTH_MAX;
 
 /// Maximum number of names to search for. With more, one pass over all members is faster.
 const LOOKED_FOR_MAX: usize = 4;
+/// Room that is reserved for the object of a signature, in bytes.
+const OBJECT_BYTES_EXPECTED: usize = 128;
 
 /// Names of properties, prepared for searching.
 #[derive(Debug, Default)]
@@ -46,20 +48,24 @@ impl PropertyNames {
     /// Returns a JSON object that has this signature (see [`PropertySigner`]), or `None` if it is
     /// not one of these names.
     pub fn object_of(&self, mut signature: &[u8]) -> Option<String> {
-        let mut members = Vec::new();
+        let mut object = Vec::with_capacity(OBJECT_BYTES_EXPECTED);
+        object.push(b'{');
         for name in &self.all {
             let (head, rest) = signature.split_first_chunk()?;
             let head = u64::from_le_bytes(*head);
             let text;
             (text, signature) = rest.split_at_checked(usize::try_from(head >> 8).ok()?)?;
             let is = |kind: Kind| head as u8 == kind as u8;
-            if !is(Kind::Absent) {
-                let quote = if is(Kind::Text) || is(Kind::Escaped) { "\"" } else { "" };
-                let (name, text) = (serde_json::to_string(name).ok()?, str::from_utf8(text).ok()?);
-                members.push(format!("{name}:{quote}{text}{quote}"));
+            if is(Kind::Absent) {
+                continue;
             }
+            object.extend((object.len() > 1).then_some(b','));
+            serde_json::to_writer(&mut object, name).ok()?;
+            let quote: &[u8] = if is(Kind::Text) || is(Kind::Escaped) { b"\"" } else { b"" };
+            [b":", quote, text, quote].iter().for_each(|piece| object.extend_from_slice(piece));
         }
-        signature.is_empty().then(|| format!("{{{}}}", members.join(",")))
+        object.push(b'}');
+        String::from_utf8(object).ok().filter(|_| signature.is_empty())
     }
 }
 

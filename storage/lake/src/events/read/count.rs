@@ -98,7 +98,7 @@ impl ParquetEvents {
         if let Some(bucket) = common_bucket(group, &decided.names, &arrivals, counted, tally)? {
             look(0, counted).map_err(Stopped::Asker)?;
             let mut counts = KindCounts::default();
-            let found = counts.of(kinds.iter().copied(), kinds_count);
+            let found = counts.of(kinds.iter().copied(), kinds_count, kinds.len());
             let judged = found.iter().map(|of_kind| verdict_on(of_kind.first as usize, tally));
             let judged = judged.collect::<Result<Vec<_>, _>>()?;
             if judged.iter().all(Verdict::allows_count) {

@@ -328,7 +328,8 @@ fn whole_batches_and_row_groups_are_counted_as_if_each_event_were_judged() {
         (String::new(), |shard| shard.slices = vec![(0, 40, 0), (41, 99, 0)], 890),
         // The last event is at the very end of the first step, and so in the next one.
         (String::new(), |shard| shard.slices = vec![(0, 90, 0), (90, 99, 1)], 900),
-        (String::new(), |shard| shard.take_back(vec![899]), 899),
+        // The other tenant's events have numbers, too, so this is the last one.
+        (String::new(), |shard| shard.take_back(vec![929]), 899),
         (String::new(), expires, 800),
     ];
     for (case, (odd, change, right)) in cases.iter().enumerate() {

@@ -1,3 +1,4 @@
+use std::num::NonZeroU64;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -10,15 +11,18 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, HOUR_MS};
 
 use super::*;
-use crate::raw::{RawEvent, RawStore, Verdict};
+use crate::raw::{RawEvent, RawStore};
 
 const NOW_MS: i64 = 1_767_225_600_000;
 const EVENTS: u32 = 100;
 
 /// The number of events that were added.
+#[derive(Default)]
 struct Added {
     events: u64,
     only_counts: bool,
+    /// What it says about every event.
+    verdict: Verdict,
 }
 
 impl Tally for Added {
@@ -35,7 +39,7 @@ impl Tally for Added {
     }
 
     fn judge(&mut self, _: &Event<'_>) -> Verdict {
-        Verdict::default()
+        self.verdict
     }
 
     fn add(&mut self, _: &Verdict, _: &Row) -> Result<(), ScanStopped> {
@@ -80,7 +84,7 @@ fn part(first: u64, is_damaged: bool) -> Arc<RawPart> {
 }
 
 fn count(store: &RawStore, property: &str) -> Result<u32, ScanStopped> {
-    add_up(store, property, Added { events: 0, only_counts: false })
+    add_up(store, property, Added::default())
 }
 
 fn add_up(store: &RawStore, property: &str, mut added: Added) -> Result<u32, ScanStopped> {
@@ -119,14 +123,22 @@ fn properties_are_not_read_again_for_an_hour_or_until_events_are_deleted() {
 
 #[test]
 fn a_repeated_count_reads_only_the_batches_that_are_new() {
-    let only_count =
-        |store: &RawStore| add_up(store, "page", Added { events: 0, only_counts: true });
+    let counting = || Added { only_counts: true, ..Added::default() };
     let recent = [part(0, false)].into();
     let mut store = RawStore { recent, next: EVENTS.into(), ..RawStore::default() };
-    assert_eq!(only_count(&store), Ok(EVENTS));
+    assert_eq!(add_up(&store, "page", counting()), Ok(EVENTS));
     let unreadable = RawPart { batch: Bytes::new(), skipped: Vec::new(), ..*part(0, false) };
     store.recent = [Arc::new(unreadable), part(EVENTS.into(), false)].into();
     store.next *= 2;
-    assert_eq!(only_count(&store), Ok(2 * EVENTS));
+    assert_eq!(add_up(&store, "page", counting()), Ok(2 * EVENTS));
+    // History has the first events now, and the last one is taken back.
+    store.first = 30;
+    assert_eq!(add_up(&store, "page", counting()), Ok(2 * EVENTS - 30));
+    store.taken = Numbers::of(vec![store.next - 1]).into();
+    assert_eq!(add_up(&store, "page", counting()), Ok(2 * EVENTS - 31));
+
+    // Other aggregates, and groups beyond the limit, need each event.
     assert_eq!(count(&store, "page"), Err(ScanStopped::History));
+    let verdict = Verdict { overflow: NonZeroU64::new(1), ..Verdict::default() };
+    assert_eq!(add_up(&store, "page", Added { verdict, ..counting() }), Err(ScanStopped::History));
 }
