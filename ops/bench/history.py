@@ -12,7 +12,7 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
-With OLD=path/to/another/tallymesh, `ingest`, `parquet` and `merged` run that build too, in turn.
+With OLD=path/to/another/tallymesh, `ingest`, `parquet`, `merged` and `property` run that build too, in turn.
 ClickHouse has a raw table (MergeTree), for `parquet` with the three views of `clickhouse.py`; no fsync, no deduplication.
 For `parquet` it gets the events twice: in the requests that the node gets, as in `clickhouse.py`, and as one file, which costs it least.
 """
@@ -308,28 +308,41 @@ def entropy(program, directory, events=3_000_000):
     show("whole files", sum(map(os.path.getsize, files)))
 
 
+# Name, parameters of /v1/query, and for ClickHouse what is selected besides the properties.
+QUESTIONS = [
+    ("by page", {"metric": "*", "group_by": "page"}, "count()"),
+    ("page views by page", {"metric": "page_view", "group_by": "page"}, "count()"),
+    ("by page and referrer", {"metric": "*", "group_by": "page,referrer"}, "count()"),
+    ("by page and hour", {"metric": "*", "group_by": "page", "step": "1h"}, "toStartOfHour(timestamp), count()"),
+    ("users by page", {"metric": "*", "group_by": "page", "agg": "users"}, "uniq(user_id)"),
+]
+
+
 def asked(program, directory, events=3_000_000, times=20):
-    node = Node(program, directory, Lake("directory", directory))
-    questions = [("by page", "page", "*"), ("page views by page", "page", "page_view"), ("by page and referrer", "page,referrer", "*")]
+    nodes = [Node(build, directory, Lake("directory", directory)) for build in builds(program)]
+    day = lambda days: time.strftime("%Y-%m-%d", time.gmtime(time.time() + days * 86_400))
+    period = {"from": day(-3), "to": day(1)}
 
-    def measure(place, name, by, metric):
-        ask = lambda: node.get("/v1/query", **{"from": "2020-01-01", "to": "2100-01-01"}, metric=metric, group_by=by)
-        took = percentiles(ask, times)
-        print(f"Tallymesh, {place}, {name} ({sum(row['values']['count'] for row in ask()['data']):.0f} events): {took}")
+    def measure(place):
+        for name, question, _ in QUESTIONS:
+            # Shards remember what they have read of a property, so each question gets a process that has not been asked yet.
+            for node in nodes:
+                with node.start():
+                    # This reads the files. ClickHouse has its table in the page cache, too.
+                    answer = node.get("/v1/query", **period, metric="*", group_by="ab_bucket")
+                    if sum(row["values"]["count"] for row in answer["data"]) != events:
+                        sys.exit(f"not all events are in {period}")
+                    took = percentiles(lambda: node.get("/v1/query", **period, **question), times)
+                    print(f"{node.program}, {place}, {name}: {took}", flush=True)
 
-    # Shards remember what they have read of a property, so each question gets a node that has not been asked yet.
-    for question in questions:
-        shutil.rmtree(node.data, ignore_errors=True)
-        with node.start():
-            sent(program, node, events)
-            until("all rows are delivered", lambda: node.gauge("tallymesh_shard_journey_rows_waiting") == 0)
-            # ClickHouse has its table in the page cache, too.
-            measure("as they came", "another property, to read the files", "ab_bucket", "*")
-            measure("as they came", *question)
+    node = nodes[0]
+    with node.start():
+        sent(program, node, events)
+        until("all rows are delivered", lambda: node.gauge("tallymesh_shard_journey_rows_waiting") == 0)
+    measure("as they came")
     with node.start("lake.raw=1MiB"):
         leave(node)
-        for question in questions:
-            measure("in Parquet", *question)
+    measure("in Parquet")
     shutil.rmtree(node.data)
     path = stream(program, directory, events)
     with ClickHouse(directory) as server:
@@ -339,10 +352,10 @@ def asked(program, directory, events=3_000_000, times=20):
         server.ask(INSERT.format(name="texts", path=path))
         server.ask("INSERT INTO bench.typed SELECT * REPLACE (properties::JSON AS properties) FROM bench.texts")
         for kind, read in (("texts", "JSONExtractString(properties, '{}')"), ("typed", "properties.{}::String")):
-            for name, by, metric in questions:
-                columns = ", ".join(read.format(column) for column in by.split(","))
-                where = "" if metric == "*" else f"WHERE event = '{metric}'"
-                sql = f"SELECT {columns}, count() FROM bench.{kind} {where} GROUP BY ALL FORMAT Null"
+            for name, question, selected in QUESTIONS:
+                columns = ", ".join(read.format(column) for column in question["group_by"].split(","))
+                where = "" if question["metric"] == "*" else f"WHERE event = '{question['metric']}'"
+                sql = f"SELECT {columns}, {selected} FROM bench.{kind} {where} GROUP BY ALL FORMAT Null"
                 print(f"ClickHouse, properties as {'JSON text' if kind == 'texts' else 'type JSON'}, {name}: {percentiles(lambda: server.ask(sql), times)}")
 
 
