@@ -89,7 +89,7 @@ pub(super) struct Codes {
     signatures: Vec<u8>,
     /// Where each of them is.
     places: Vec<Range<u32>>,
-    /// Positions in `places`.
+    /// The codes, by the hashes of their signatures.
     table: HashTable<u16>,
     hasher: DefaultHashBuilder,
     /// The number of the first event of `pages`, divided by [`PAGE_EVENTS`].
@@ -163,28 +163,29 @@ impl Codes {
     }
 
     /// The code of a signature, which gets one if it is new. `None` if there is no room.
-    #[inline]
+    #[inline(always)]
     pub fn of_signature(&mut self, signature: &[u8]) -> Option<u16> {
-        let (hash, is_full) = (self.hasher.hash_one(signature), self.is_full());
-        let Self { signatures, places, table, hasher, .. } = self;
-        let of = |at: &u16| {
-            let place = &places[usize::from(*at)];
-            &signatures[place.start as usize..place.end as usize]
-        };
-        if let Some(at) = table.find(hash, |at| of(at) == signature) {
-            return Some(FIRST + at);
-        }
-        if is_full {
+        let hash = self.hasher.hash_one(signature);
+        let found = self.table.find(hash, |code| self.signature(*code) == signature);
+        found.copied().or_else(|| self.add(hash, signature))
+    }
+
+    #[cold]
+    fn add(&mut self, hash: u64, signature: &[u8]) -> Option<u16> {
+        if self.is_full() {
             return None;
         }
-        let (at, begin) = (places.len() as u16, signatures.len() as u32);
-        table.insert_unique(hash, at, |at| hasher.hash_one(of(at)));
-        signatures.extend_from_slice(signature);
-        places.push(begin..signatures.len() as u32);
-        Some(FIRST + at)
+        let (code, begin) = (self.end(), self.signatures.len() as u32);
+        self.signatures.extend_from_slice(signature);
+        self.places.push(begin..self.signatures.len() as u32);
+        let mut table = std::mem::take(&mut self.table);
+        table.insert_unique(hash, code, |code| self.hasher.hash_one(self.signature(*code)));
+        self.table = table;
+        Some(code)
     }
 
     /// The signature that has this code. It is empty for [`UNKNOWN`].
+    #[inline]
     pub fn signature(&self, code: u16) -> &[u8] {
         let place = code.checked_sub(FIRST).and_then(|at| self.places.get(usize::from(at)));
         place.map_or(&[], |place| &self.signatures[place.start as usize..place.end as usize])

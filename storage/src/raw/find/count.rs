@@ -4,7 +4,6 @@
 //! ([`super::codes`]). If a query only counts, and the codes say enough, the batch is not read.
 
 use std::cell::LazyCell;
-use std::ops::Range;
 
 use tallymesh_protocol::event::batch::{ArchivedShardBatch, NO_VALUE, check_but_keys, raw_section};
 use tallymesh_protocol::event::parse::{PropertyNames, PropertySigner};
@@ -107,6 +106,7 @@ struct Scratch {
     judged: Vec<(Verdict, u32)>,
     /// For each key of the batch.
     keys: Vec<KnownKey>,
+    are_asked: Vec<bool>,
     /// For each stored event, its position in the batch and a code.
     places: Vec<usize>,
     codes: Vec<u16>,
@@ -215,10 +215,10 @@ impl Batches<'_> {
                 continue;
             }
             let has_all = arrivals.start <= first_ms && last_ms < arrivals.end;
-            if !has_all || class == NO_CLASS || kinds.flags(code) != Some(0) {
+            if !has_all || class == NO_CLASS || !kinds.is_plain(code) {
                 return Ok(false);
             }
-            let verdict = kinds.verdict(class, code, tally)?;
+            let verdict = kinds.judged(class, code, tally)?.verdict;
             if !verdict.allows_count() {
                 return Ok(false);
             }
@@ -255,10 +255,16 @@ impl Batches<'_> {
         let batch = check_but_keys(&part.batch).map_err(|_| ScanStopped::History)?;
         self.list(part, batch);
         let Self { counted, first, names, kinds, scratch } = self;
-        let Scratch { keys, places, codes, chosen, buffers, .. } = scratch;
+        let Scratch { keys, are_asked, places, codes, chosen, buffers, .. } = scratch;
         let key_of = |place: usize| batch.keys[place].to_native() as usize;
-        let arrivals = places.iter().map(|place| kinds.arrivals(keys[key_of(*place)].class));
-        let chosen = choose(arrivals, part.arrived_ms, chosen);
+        let counts = |key: &KnownKey| {
+            let arrivals = kinds.arrivals(key.class);
+            (arrivals.start <= part.arrived_ms) & (part.arrived_ms < arrivals.end)
+        };
+        are_asked.clear();
+        are_asked.extend(keys.iter().map(counts));
+        let (keys, places, are_asked) = (&keys[..], &places[..], &are_asked[..]);
+        let chosen = choose(places.iter().map(|place| are_asked[key_of(*place)]), chosen);
         if chosen.is_empty() {
             return Ok(());
         }
@@ -292,17 +298,18 @@ impl Batches<'_> {
                 let signed = properties.as_mut().and_then(|read| read.sign(place, row.weight));
                 *code = kinds.code_of(signed.ok_or(ScanStopped::History)?);
             }
-            let verdict = if let Some(flags) = kinds.flags(*code) {
-                row.is_cut = flags & IS_CUT != 0;
-                kinds.verdict(keys[key_of(place)].class, *code, tally)?
-            } else {
-                let read = properties.as_ref().ok_or(ScanStopped::History)?;
-                row.is_cut = read.spans[place].is_cut();
-                let raw = RawRow { properties: read.text_of(place), ..RawRow::default() };
-                let event = KeyView::parse(batch.key(key_of(place)))
-                    .and_then(|key| raw.event(&key, time_ms, row.value, row.weight));
-                tally.judge(&event.ok_or(ScanStopped::History)?)
-            };
+            if *code != UNKNOWN {
+                let judged = kinds.judged(keys[key_of(place)].class, *code, tally)?;
+                row.is_cut = judged.is_cut;
+                tally.add(&judged.verdict, &row)?;
+                continue;
+            }
+            let read = properties.as_ref().ok_or(ScanStopped::History)?;
+            row.is_cut = read.spans[place].is_cut();
+            let raw = RawRow { properties: read.text_of(place), ..RawRow::default() };
+            let event = KeyView::parse(batch.key(key_of(place)))
+                .and_then(|key| raw.event(&key, time_ms, row.value, row.weight));
+            let verdict = tally.judge(&event.ok_or(ScanStopped::History)?);
             tally.add(&verdict, &row)?;
         }
         kinds.coded.properties.set(part.first, codes);
@@ -310,18 +317,14 @@ impl Batches<'_> {
     }
 }
 
-/// Lists the positions of the ranges that contain `arrived_ms`.
-fn choose<'c, 'r>(
-    arrivals: impl ExactSizeIterator<Item = &'r Range<i64>>,
-    arrived_ms: i64,
-    chosen: &'c mut Vec<usize>,
-) -> &'c [usize] {
-    chosen.resize(chosen.len().max(arrivals.len()), 0);
-    let mut count = 0;
-    for (at, arrivals) in arrivals.enumerate() {
+/// Lists the positions of the events that are asked for.
+fn choose(are_asked: impl ExactSizeIterator<Item = bool>, chosen: &mut Vec<usize>) -> &[usize] {
+    chosen.resize(chosen.len().max(are_asked.len()), 0);
+    let (chosen, mut count) = (&mut chosen[..], 0);
+    for (at, is_asked) in are_asked.enumerate() {
         // Names come in no order. Overwriting an event is cheaper than a mispredicted branch.
         chosen[count] = at;
-        count += usize::from((arrivals.start <= arrived_ms) & (arrived_ms < arrivals.end));
+        count += usize::from(is_asked);
     }
     &chosen[..count]
 }

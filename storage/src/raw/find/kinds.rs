@@ -49,6 +49,12 @@ pub(super) struct KnownKey {
     pub code: u16,
 }
 
+/// What a query has found out about a kind.
+pub(super) struct Judged {
+    pub verdict: Verdict,
+    pub is_cut: bool,
+}
+
 pub(super) struct Kinds<'a> {
     pub coded: Coded,
     counted: &'a Counted<'a>,
@@ -61,8 +67,11 @@ pub(super) struct Kinds<'a> {
     class_by_code: Vec<u32>,
     /// By the hash of a key.
     keys: HashMap<u128, KnownKey>,
-    /// By the class in the upper half, and the code of the properties in the lower.
-    verdicts: HashMap<u64, Verdict>,
+    /// The positions in `judged`, by the class in the upper half and the code of the properties in
+    /// the lower.
+    verdicts: HashMap<u64, usize>,
+    /// Beyond [`VERDICTS_MAX`] there is one more, of the kind that was judged last.
+    judged: Vec<Judged>,
 }
 
 impl<'a> Kinds<'a> {
@@ -83,6 +92,7 @@ impl<'a> Kinds<'a> {
             class_by_code: vec![NO_CLASS],
             keys: HashMap::new(),
             verdicts: HashMap::new(),
+            judged: Vec::new(),
         }
     }
 
@@ -158,40 +168,44 @@ impl<'a> Kinds<'a> {
         fits.then(|| self.coded.properties.of_signature(signature)).flatten().unwrap_or(UNKNOWN)
     }
 
-    /// The flags of properties, or `None` for [`UNKNOWN`].
-    #[inline]
-    pub fn flags(&self, code: u16) -> Option<u8> {
-        self.coded.properties.signature(code).first().copied()
+    /// Whether properties have a code, and their events count as one each and have them all.
+    pub fn is_plain(&self, code: u16) -> bool {
+        self.coded.properties.signature(code).first() == Some(&0)
     }
 
-    /// The verdict on a kind whose properties have a code. At least one of its events has to be
-    /// added afterwards (see [`Tally::judge`]).
-    #[inline]
-    pub fn verdict(
+    /// Judges a kind whose properties have a code, unless that was done before. At least one of its
+    /// events has to be added afterwards (see [`Tally::judge`]).
+    ///
+    /// It is called for each event, and copying the result would take longer than finding it.
+    #[inline(always)]
+    pub fn judged(
         &mut self,
         class: u32,
         code: u16,
         tally: &mut impl Tally,
-    ) -> Result<Verdict, ScanStopped> {
+    ) -> Result<&Judged, ScanStopped> {
         let kind = u64::from(class) << 32 | u64::from(code);
-        if let Some(verdict) = self.verdicts.get(&kind) {
-            return Ok(*verdict);
-        }
-        let verdict = self.judge(class, code, tally).ok_or(ScanStopped::History)?;
-        if self.verdicts.len() < VERDICTS_MAX {
-            self.verdicts.insert(kind, verdict);
-        }
-        Ok(verdict)
+        let at = match self.verdicts.get(&kind) {
+            Some(at) => *at,
+            None => self.judge(kind, tally).ok_or(ScanStopped::History)?,
+        };
+        Ok(&self.judged[at])
     }
 
+    /// Returns the position in `judged`.
     #[cold]
-    fn judge(&self, class: u32, code: u16, tally: &mut impl Tally) -> Option<Verdict> {
-        let properties = match self.coded.properties.signature(code).get(1..)? {
-            [] => None,
-            signed => Some(self.names.object_of(signed)?),
-        };
-        let key = KeyView::parse(&self.classes[class as usize].key)?;
+    fn judge(&mut self, kind: u64, tally: &mut impl Tally) -> Option<usize> {
+        let (flags, signed) = self.coded.properties.signature(kind as u16).split_first()?;
+        let properties = if signed.is_empty() { None } else { Some(self.names.object_of(signed)?) };
+        let key = KeyView::parse(&self.classes[(kind >> 32) as usize].key)?;
         let raw = RawRow { properties: properties.as_deref(), ..RawRow::default() };
-        Some(tally.judge(&raw.event(&key, 0, NO_VALUE, WEIGHT_ONE)?))
+        let verdict = tally.judge(&raw.event(&key, 0, NO_VALUE, WEIGHT_ONE)?);
+        self.judged.truncate(VERDICTS_MAX);
+        let at = self.judged.len();
+        self.judged.push(Judged { verdict, is_cut: flags & IS_CUT != 0 });
+        if at < VERDICTS_MAX {
+            self.verdicts.insert(kind, at);
+        }
+        Some(at)
     }
 }

@@ -84,22 +84,13 @@ impl ParquetEvents {
             return Ok(false);
         };
         let (kinds, kinds_count) = decided.kinds(counted.deciding);
-        let mut json = String::new();
-        // For each kind, one more than the position of its verdict.
-        let (mut places, mut verdicts) = (vec![0u32; kinds_count], Vec::<Verdict>::new());
-        let mut verdict_on = |at: usize, tally: &mut dyn Tally| -> Result<Verdict, ParquetError> {
-            let place = &mut places[kinds[at] as usize];
-            if *place == 0 {
-                verdicts.push(tally.judge(&decided.event(at, &mut json)?));
-                *place = verdicts.len() as u32;
-            }
-            Ok(verdicts[*place as usize - 1])
-        };
+        let mut verdicts = Verdicts::new(&decided, kinds_count);
         if let Some(bucket) = common_bucket(group, &decided.names, &arrivals, counted, tally)? {
             look(0, counted).map_err(Stopped::Asker)?;
             let mut counts = KindCounts::default();
             let found = counts.of(kinds.iter().copied(), kinds_count, kinds.len());
-            let judged = found.iter().map(|of_kind| verdict_on(of_kind.first as usize, tally));
+            let judged =
+                found.iter().map(|of| verdicts.on(of.kind, of.first as usize, tally).copied());
             let judged = judged.collect::<Result<Vec<_>, _>>()?;
             if judged.iter().all(Verdict::allows_count) {
                 for (verdict, of_kind) in judged.iter().zip(found) {
@@ -110,7 +101,7 @@ impl ParquetEvents {
             }
         }
         let plain = Plain::read(group, counted, &rows)?;
-        for (at, name) in decided.names.codes.iter().enumerate() {
+        for (at, (name, kind)) in decided.names.codes.iter().zip(kinds).enumerate() {
             look(at, counted).map_err(Stopped::Asker)?;
             let number = plain.numbers.get(at).copied().unwrap_or_default();
             if !arrivals[*name as usize].contains(&plain.received_ms[at])
@@ -120,7 +111,7 @@ impl ParquetEvents {
             }
             let time_ms = plain.times_ms[at];
             let Some(bucket) = tally.bucket(time_ms) else { continue };
-            let verdict = verdict_on(at, tally)?;
+            let verdict = verdicts.on(kind, at, tally)?;
             let row = Row {
                 bucket,
                 time_ms,
@@ -130,9 +121,40 @@ impl ParquetEvents {
                 weight: plain.weights[at],
                 is_cut: plain.are_cut[at],
             };
-            tally.add(&verdict, &row).map_err(Stopped::Asker)?;
+            tally.add(verdict, &row).map_err(Stopped::Asker)?;
         }
         Ok(true)
+    }
+}
+
+/// The verdicts on the kinds of some rows.
+struct Verdicts<'d> {
+    decided: &'d Decided<'d>,
+    /// For each kind, one more than the position of its verdict.
+    places: Vec<u32>,
+    all: Vec<Verdict>,
+    json: String,
+}
+
+impl<'d> Verdicts<'d> {
+    fn new(decided: &'d Decided<'d>, kinds_count: usize) -> Self {
+        Self { decided, places: vec![0; kinds_count], all: Vec::new(), json: String::new() }
+    }
+
+    /// The verdict on a kind. If it has none yet, the row `at` is judged.
+    #[inline(always)]
+    fn on(
+        &mut self,
+        kind: u32,
+        at: usize,
+        tally: &mut dyn Tally,
+    ) -> Result<&Verdict, ParquetError> {
+        let place = &mut self.places[kind as usize];
+        if *place == 0 {
+            self.all.push(tally.judge(&self.decided.event(at, &mut self.json)?));
+            *place = self.all.len() as u32;
+        }
+        Ok(&self.all[*place as usize - 1])
     }
 }
 

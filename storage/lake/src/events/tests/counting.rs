@@ -388,6 +388,19 @@ fn events_beyond_the_limit_of_groups_are_counted_as_other_unless_their_group_is_
     check(&shard, "long");
 }
 
+#[test]
+fn more_kinds_than_are_remembered_are_counted_as_if_each_event_were_judged() {
+    let mut shard = Shard::new();
+    // Each event is of another kind, and the filter leaves few groups.
+    let event = |n: usize| {
+        let (source, page) = (n % 200, n / 200);
+        format!(r#"{{"event":"e","timestamp":{T0},"source":"{source}","page":"/{page}"}}"#)
+    };
+    (0..4).for_each(|nth| shard.send("default", (nth * 9_000..(nth + 1) * 9_000).map(event)));
+    let answer = shard.compared(&by("page", &["source:7|199"]), Wants::default());
+    assert_eq!(events(&answer), 360);
+}
+
 /// Notes what a reader asks of it.
 #[derive(Debug, Default, PartialEq)]
 struct Calls {
