@@ -73,8 +73,12 @@ impl CodeCache {
         }
         let bytes = |coded: &Coded| coded.keys.bytes() + coded.properties.bytes();
         let mut all = self.0.lock();
-        all.retain(|other| other.names != coded.names);
-        all.push_back(coded);
+        // Of two queries at the same time, the second began without codes and may have read less.
+        let other = all.iter().position(|other| other.names == coded.names);
+        let other = other.and_then(|at| all.remove(at));
+        let knows_more =
+            |other: &Coded| other.properties.pages_bytes > coded.properties.pages_bytes;
+        all.push_back(other.filter(knows_more).unwrap_or(coded));
         while all.len() > CACHE_LISTS_MAX || all.iter().map(bytes).sum::<usize>() > CACHE_BYTES_MAX
         {
             all.pop_front();
@@ -224,6 +228,22 @@ mod tests {
             assert_eq!(listed(&codes, numbers.clone()), Vec::from_iter(numbers.map(right)));
         }
         assert_eq!(codes.pages_bytes, 2 * PAGE_BYTES);
+    }
+
+    #[test]
+    fn of_two_queries_at_once_the_one_with_more_codes_leaves_them() {
+        for is_more_first in [true, false] {
+            let cache = CodeCache::default();
+            let mut both = [2, 1].map(|pages| {
+                let mut coded = take(&cache, "page", 0..2 * PAGE);
+                (0..pages).for_each(|page| coded.properties.set(page * PAGE, &[FIRST]));
+                coded
+            });
+            both.rotate_left(usize::from(!is_more_first));
+            both.into_iter().for_each(|coded| cache.put(coded));
+            let kept = take(&cache, "page", 0..2 * PAGE);
+            assert_eq!(listed(&kept.properties, PAGE..PAGE + 1), [FIRST]);
+        }
     }
 
     #[test]

@@ -155,7 +155,9 @@ impl<'a> Kinds<'a> {
 
     #[cold]
     fn learn_key(&mut self, hash: u128, key: &[u8]) -> KnownKey {
-        let code = self.coded.keys.of_signature(key).unwrap_or(UNKNOWN);
+        // A batch also lists the keys of defined metrics, which would take the room of home keys.
+        let is_home = KeyView::parse(key).is_some_and(|key| key.kind == MetricKind::Default);
+        let code = is_home.then(|| self.coded.keys.of_signature(key)).flatten().unwrap_or(UNKNOWN);
         let known = KnownKey { class: self.class_of(key), code };
         self.keys.insert(hash, known);
         known

@@ -170,7 +170,6 @@ fn common_bucket(
     let of = |name: &str| usual(name).map(|at| group.metadata().column(at).statistics());
     let rows = u64::try_from(group.metadata().num_rows()).ok();
     let is_null = |known: Option<&Statistics>| known.and_then(Statistics::null_count_opt) == rows;
-    let is_false = |known: Option<&Statistics>| matches!(known, Some(Statistics::Boolean(known)) if known.max_opt() == Some(&false));
     let (Some(times_ms), Some(received_ms), Some(numbers)) =
         (bounds(of("time")?, 1_000), bounds(of("received")?, 1_000), bounds(of("number")?, 1))
     else {
@@ -181,10 +180,13 @@ fn common_bucket(
         arrivals.contains(received_ms.start()) && arrivals.contains(received_ms.end())
     };
     let (first, last) = (*numbers.start() as u64, *numbers.end() as u64);
-    let cut = of("properties_omitted")?;
+    let none_is_cut = match of("properties_omitted")? {
+        Some(Statistics::Boolean(known)) if known.max_opt() == Some(&false) => true,
+        known => is_null(known),
+    };
     let is_plain = tally.only_counts()
         && is_null(of("weight")?)
-        && (is_null(cut) || is_false(cut))
+        && none_is_cut
         && counted.taken.within(first, last.saturating_add(1)) == 0
         && names.codes.chunk_by(u32::eq).all(|run| has_all(run[0]));
     Ok(if is_plain { tally.bucket_of_all(times_ms) } else { None })

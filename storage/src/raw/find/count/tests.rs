@@ -3,6 +3,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::encode::{AcceptedTimes, BatchEncoder, GeneratedIds};
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::event::parse::parse_event;
@@ -59,6 +60,10 @@ impl Tally for Added {
 
 /// A batch of views of three pages. If `is_damaged`, its properties cannot be decompressed.
 fn part(first: u64, is_damaged: bool) -> Arc<RawPart> {
+    part_with(Arc::default(), first, is_damaged)
+}
+
+fn part_with(definitions: Arc<DefinitionSet>, first: u64, is_damaged: bool) -> Arc<RawPart> {
     let times = AcceptedTimes {
         now_ms: NOW_MS,
         future_tolerance_ms: 0,
@@ -67,9 +72,10 @@ fn part(first: u64, is_damaged: bool) -> Arc<RawPart> {
     };
     let (keys, ids) = (IdentityKeys::new([7; 16]), GeneratedIds::Random(first.into()));
     let mut encoder =
-        BatchEncoder::new(1, Tenant::default(), Arc::default(), keys, times, ids).keeping_raw(true);
+        BatchEncoder::new(1, Tenant::default(), definitions, keys, times, ids).keeping_raw(true);
     for n in 0..EVENTS {
-        let text = format!(r#"{{"event":"view","page":"/{}"}}"#, n % 3);
+        let order = first + u64::from(n);
+        let text = format!(r#"{{"event":"view","page":"/{}","order":{order}}}"#, n % 3);
         encoder.push(n, &parse_event(&text).expect("an event")).expect("in time");
     }
     let (_, mut bytes) = encoder.finish().parts.pop().expect("a batch");
@@ -141,4 +147,20 @@ fn a_repeated_count_reads_only_the_batches_that_are_new() {
     assert_eq!(count(&store, "page"), Err(ScanStopped::History));
     let verdict = Verdict { overflow: NonZeroU64::new(1), ..Verdict::default() };
     assert_eq!(add_up(&store, "page", Added { verdict, ..counting() }), Err(ScanStopped::History));
+}
+
+#[test]
+fn a_repeated_count_reads_no_batch_although_a_defined_metric_has_many_keys() {
+    let orders = r#"[{"name": "orders", "event": ["view"], "dimensions": ["order"]}]"#;
+    let orders = DefinitionSet::compile(1, serde_json::from_str(orders).expect("definitions"));
+    let (orders, events) = (Arc::new(orders.expect("valid")), 400 * EVENTS);
+    let firsts = (0..events.into()).step_by(EVENTS as usize);
+    let recent = firsts.map(|first| part_with(orders.clone(), first, false)).collect();
+    let mut store = RawStore { recent, next: events.into(), ..RawStore::default() };
+    let counting = || Added { only_counts: true, ..Added::default() };
+    assert_eq!(add_up(&store, "page", counting()), Ok(events));
+    for part in &mut store.recent {
+        *part = Arc::new(RawPart { batch: Bytes::new(), skipped: Vec::new(), ..**part });
+    }
+    assert_eq!(add_up(&store, "page", counting()), Ok(events));
 }
