@@ -25,7 +25,7 @@ mod http {
         pub mod fleet;
         mod health;
         mod ops;
-        mod replays;
+        pub mod replays;
         mod salvage;
         mod settings;
     }

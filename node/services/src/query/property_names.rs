@@ -1,5 +1,6 @@
-//! Checks the property names of queries that read raw events. If no event has a property of that
-//! name, it is probably misspelt, and 0 would be a misleading answer.
+//! Checks the property names of queries. If no event has a property of that name, it is probably
+//! misspelt, and 0 would be a misleading answer. So it would be if the name means a field of events,
+//! while they have it among their properties.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -10,7 +11,8 @@ use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::query::answer::Answer;
+use tallymesh_protocol::query::ad_hoc::events_behind;
+use tallymesh_protocol::query::answer::{Answer, Row};
 use tallymesh_protocol::query::events::{FoundEvent, Place, ShardEventsQuery};
 use tallymesh_protocol::query::prepared::{PreparedQuery, likely_typo};
 use tallymesh_protocol::query::request::{MetricQuery, MetricSelector, Partial};
@@ -22,6 +24,8 @@ use crate::request::caller::Caller;
 /// Fields that are no error in a query of windows either, even if no event has them.
 const ALWAYS_KNOWN: &[FieldRef] =
     &[FieldRef::Value, FieldRef::Source, FieldRef::DeviceType, FieldRef::CountryCode];
+/// Short names of fields. They are also common names of properties, which they hide.
+const SHORT_NAMES: [&str; 2] = ["country", "device"];
 
 /// Number of events that are sampled to find out which property names exist.
 const SAMPLED_EVENTS: usize = 100;
@@ -33,7 +37,7 @@ const COUNT_LABELS: [&str; 6] = ["count", "events", "users", "unique", "sessions
 const NAMES_SHOWN_MAX: usize = 12;
 
 impl QueryService {
-    /// Checks a query that is to be watched or kept for misspelt dimensions, without answering it.
+    /// Checks a query that is to be watched for misspelt dimensions, without answering it.
     ///
     /// # Errors
     /// 422 for a name that resembles a dimension, unless events have such a property; 429 or 504
@@ -49,6 +53,26 @@ impl QueryService {
         let timeout = self.timeout_of(&prepared);
         let question = (QueryKind::Metric, prepared.clone() as Arc<dyn Display + Send + Sync>);
         let check = |run: Run| async move { run.check_typos(&prepared).await };
+        self.start(caller, question, timeout, check).await
+    }
+
+    /// Checks all names in a query that is to be kept as a metric, without answering it.
+    ///
+    /// # Errors
+    /// 422 for a property that no event in or near the range has; otherwise as
+    /// [`Self::check_typos`].
+    pub async fn check_before_keeping(
+        &self,
+        caller: &Caller,
+        query: &MetricQuery,
+    ) -> Result<(), Problem> {
+        let prepared = self.prepare(caller, query.clone(), self.now_ms())?;
+        let timeout = self.timeout_of(&prepared);
+        let question = (QueryKind::Metric, prepared.clone() as Arc<dyn Display + Send + Sync>);
+        let check = |run: Run| async move {
+            run.check_typos(&prepared).await?;
+            run.check_doubtful(&prepared, doubtful_names(&prepared, &[])).await
+        };
         self.start(caller, question, timeout, check).await
     }
 }
@@ -106,59 +130,38 @@ impl Run {
         prepared: &PreparedQuery,
         answer: &Answer,
     ) -> Result<(), Problem> {
-        let shard_query = &prepared.current.shard_query;
-        let MetricSelector::Events(read) = &shard_query.metric else { return Ok(()) };
-        let has_none = answer
-            .data
-            .iter()
-            .all(|row| row.values.values().all(|value| value.is_none_or(|value| value == 0.0)));
-        let is_null = |name: &&String| {
-            answer.data.iter().all(|row| {
-                row.group.as_ref().and_then(|group| group.get(*name)?.as_ref()).is_none()
-            })
-        };
-        let grouped = read
-            .fields
-            .iter()
-            .zip(prepared.group_names())
-            .filter(|(_, name)| has_none || is_null(name))
-            .map(|(field, _)| ("group_by", field));
-        // Only names from the query are checked, not those from the definition of its metric.
-        let filtered = prepared.query.filters.iter().filter(|filter| !filter.is_on_event_id());
-        let filtered = filtered.map(|filter| ("filter", &filter.dimension));
-        let has_no = |is_wanted: fn(&str) -> bool| {
-            let mut values = answer
-                .data
-                .iter()
-                .flat_map(|row| &row.values)
-                .filter(|(label, _)| is_wanted(label));
-            values.all(|(_, value)| value.is_none_or(|value| value == 0.0))
-        };
-        let value = prepared
-            .query
-            .value
-            .iter()
-            .map(|field| ("agg", field))
-            .filter(|_| has_no(|label| !COUNT_LABELS.contains(&label)));
-        let users = read
-            .users_of
-            .iter()
-            .filter(|_| has_no(|label| ["users", "unique"].contains(&label)))
-            .map(|field| ("agg", field));
-        let doubtful: Vec<(&str, &String)> =
-            grouped.chain(filtered.filter(|_| has_none)).chain(value).chain(users).collect();
-        let doubtful: Vec<(&str, &String)> = doubtful
-            .into_iter()
-            .filter(|(_, name)| !ALWAYS_KNOWN.contains(&FieldRef::parse(name)))
-            .collect();
+        let is_short = |name: &String| SHORT_NAMES.contains(&name.as_str());
+        let query = &prepared.query;
+        let mut names = query.group_by.iter().chain(query.filters.iter().map(|it| &it.dimension));
+        if !prepared.reads_events() && !names.any(is_short) {
+            return Ok(());
+        }
+        self.check_doubtful(prepared, doubtful_names(prepared, &answer.data)).await
+    }
+
+    /// Looks in the events for these names, which come with their parameter.
+    async fn check_doubtful(
+        &self,
+        prepared: &PreparedQuery,
+        mut doubtful: Vec<(&str, &String)>,
+    ) -> Result<(), Problem> {
+        let is_short = |name: &str| SHORT_NAMES.contains(&name);
+        let is_always_known = |name: &str| ALWAYS_KNOWN.contains(&FieldRef::parse(name));
+        doubtful.retain(|(_, name)| match is_short(name) {
+            // The error would tell of raw events.
+            true => !self.caller().is_narrowed(),
+            false => prepared.reads_events() && !is_always_known(name),
+        });
         if doubtful.is_empty() {
             return Ok(());
         }
+        let (agreed, shard_query) = (self.service().agreed(), &prepared.current.shard_query);
+        let definitions = agreed.definitions_of(&self.caller().tenant);
         let slices = &shard_query.plan.slices;
         let (Some(first), Some(last)) = (slices.first(), slices.last()) else { return Ok(()) };
         let all = ShardEventsQuery {
             tenant: shard_query.tenant.clone(),
-            names: read.names.clone(),
+            names: events_behind(&prepared.query.metric, definitions).0,
             filters: Vec::new(),
             user: None,
             search: None,
@@ -170,15 +173,19 @@ impl Run {
             return Ok(());
         };
         for (parameter, name) in doubtful {
+            let hidden = hidden_property(parameter, name, &some);
+            if is_short(name) && hidden.is_none() {
+                continue;
+            }
             let says_it = Filter::none_of(name, [None]);
             let saying = ShardEventsQuery { filters: vec![says_it], limit: 1, ..all.clone() };
             if self.found(&saying).await.is_some_and(|found| found.is_empty())
                 && !self.occurs_nearby(prepared, saying).await
             {
-                let agreed = self.service().agreed();
-                let definitions = agreed.definitions_of(&self.caller().tenant);
                 let dimensions = definitions.dimensions_of(&prepared.query.metric);
-                return Err(unknown_property(parameter, name, &some, &dimensions));
+                return Err(
+                    hidden.unwrap_or_else(|| unknown_property(parameter, name, &some, &dimensions))
+                );
             }
         }
         Ok(())
@@ -218,6 +225,57 @@ impl Run {
     }
 }
 
+/// The names in a query for which these rows of its answer have only zeros or nulls, each with its
+/// parameter. Names from the definition of its metric are left out.
+fn doubtful_names<'q>(
+    prepared: &'q PreparedQuery,
+    rows: &[Row],
+) -> Vec<(&'static str, &'q String)> {
+    let query = &prepared.query;
+    let has_no = |is_wanted: fn(&str) -> bool| {
+        let mut values =
+            rows.iter().flat_map(|row| &row.values).filter(|(label, _)| is_wanted(label));
+        values.all(|(_, value)| value.is_none_or(|value| value == 0.0))
+    };
+    let has_none = has_no(|_| true);
+    let is_null = |asked: &str| {
+        let field = FieldRef::parse(asked);
+        let name = prepared.group_names().iter().find(|name| FieldRef::parse(name) == field);
+        rows.iter()
+            .all(|row| row.group.as_ref().and_then(|group| group.get(name?)?.as_ref()).is_none())
+    };
+    let grouped = query.group_by.iter().filter(|name| has_none || is_null(name));
+    // A filter such as `!internal:true` is rightly answered while no event has the property.
+    let is_needed = |filter: &&Filter| !filter.matches(None) && !filter.is_on_event_id();
+    let filters = query.filters.iter().filter(is_needed).filter(|_| has_none);
+    let value = query.value.iter().filter(|_| has_no(|label| !COUNT_LABELS.contains(&label)));
+    let users =
+        query.users_of.iter().filter(|_| has_no(|label| ["users", "unique"].contains(&label)));
+    let names = grouped.map(|name| ("group_by", name));
+    let names = names.chain(filters.map(|filter| ("filter", &filter.dimension)));
+    names.chain(value.chain(users).map(|name| ("agg", name))).collect()
+}
+
+fn properties_of(events: &[FoundEvent]) -> impl Iterator<Item = Map<String, Value>> {
+    let texts = events.iter().filter_map(|event| event.record.properties.as_deref());
+    texts.filter_map(|json| serde_json::from_str(json.get()).ok())
+}
+
+/// The error for a name that means a field, if some of these events have a property of that name.
+fn hidden_property(parameter: &str, name: &str, events: &[FoundEvent]) -> Option<Problem> {
+    let is_field = !matches!(FieldRef::parse(name), FieldRef::Property(_) | FieldRef::Profile(_));
+    let has_it = |of_event: Map<String, Value>| of_event.get(name).is_some_and(|it| !it.is_null());
+    (is_field && properties_of(events).any(has_it)).then(|| {
+        let detail = format!(
+            "`{name}` means a field of the event itself, but these events have it among their \
+             `properties`: write `properties.{name}`"
+        );
+        Problem::new(ErrorCode::UnknownDimension, detail)
+            .field(parameter)
+            .did_you_mean(Some(format!("properties.{name}")))
+    })
+}
+
 fn unknown_property(
     parameter: &str,
     name: &str,
@@ -226,9 +284,7 @@ fn unknown_property(
 ) -> Problem {
     let asked = name.strip_prefix("properties.").unwrap_or(name);
     let refused = |detail| Problem::new(ErrorCode::UnknownDimension, detail).field(parameter);
-    let properties = events.iter().filter_map(|event| event.record.properties.as_deref());
-    let properties: Vec<Map<String, Value>> =
-        properties.filter_map(|json| serde_json::from_str(json.get()).ok()).collect();
+    let properties: Vec<_> = properties_of(events).collect();
     let is_nested = |value: &Value| value.is_array() || value.is_object();
     let holds_nested =
         |name: &str| properties.iter().any(|of_event| of_event.get(name).is_some_and(is_nested));

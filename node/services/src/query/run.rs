@@ -308,7 +308,7 @@ impl Run {
         answer.receipt.sampled = sampled;
         answer.receipt.lacks_share = !knows_share;
         // A property may occur only in the events that are archived.
-        if prepared.reads_events() && answer.receipt.archived.is_empty() {
+        if answer.receipt.archived.is_empty() {
             self.check_names(prepared, &answer).await?;
         }
         let late = self.service.shared.router.late_windows();

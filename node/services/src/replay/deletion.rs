@@ -323,7 +323,11 @@ pub async fn plan(
     };
     let touched: BTreeSet<i64> = by_day.keys().map(|(day_ms, _)| *day_ms).collect();
     let (Some(first), Some(last)) = (touched.first(), touched.last()) else {
-        return Err(bad("none of these events is still kept".to_owned()));
+        return Err(bad(
+            "no stored event matches: check the time and the filters; events that have expired \
+                 cannot be deleted"
+                .to_owned(),
+        ));
     };
     check_exclusions(router, &which).await?;
     check_ids(router, &which).await?;

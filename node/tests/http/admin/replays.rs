@@ -41,7 +41,7 @@ async fn rows(node: &TestNode, question: &str) -> Value {
 }
 
 /// Waits until the past windows of a metric are available.
-async fn until_done(node: &TestNode, metric: &str) -> Value {
+pub async fn until_done(node: &TestNode, metric: &str) -> Value {
     in_time("a replay", async {
         loop {
             let all = node.get("/v1/replays").await.body;

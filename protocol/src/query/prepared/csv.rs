@@ -58,7 +58,7 @@ impl PreparedQuery {
         let stepped = self.current.plan.step.is_some();
         let (is_rounded, earlier) = (self.current.plan.rounded, self.earlier.as_ref());
         let mut columns: Vec<String> = stepped.then(|| "time".to_owned()).into_iter().collect();
-        columns.extend(self.group_names().iter().map(|name| no_formula(name).into_owned()));
+        let groups_at = columns.len();
         columns.extend(headings.iter().map(|heading| no_formula(heading).into_owned()));
         if earlier.is_some() {
             columns.extend(stepped.then(|| "compare.time".to_owned()));
@@ -72,6 +72,13 @@ impl PreparedQuery {
                 .filter(|_| is_earlier_rounded)
                 .map(str::to_owned),
         );
+        // Readers that go by name would lose one of two columns such as `time`.
+        let group_heading = |name: &String| match columns.contains(name) {
+            true => format!("properties.{name}"),
+            false => no_formula(name).into_owned(),
+        };
+        let groups: Vec<String> = self.group_names().iter().map(group_heading).collect();
+        columns.splice(groups_at..groups_at, groups);
         let mut out = String::new();
         push_line(&mut out, columns.iter().map(String::as_str));
         let is_by_day = self.current.plan.step >= Some(StepWidth::Day);

@@ -4,6 +4,7 @@
 use hashbrown::HashMap;
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::key::{KeyView, MetricKind};
+use tallymesh_protocol::limits::DIMENSION_BYTES_MAX;
 use tallymesh_protocol::query::GroupKey;
 use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, ShardQuery,
@@ -19,8 +20,8 @@ pub struct Selection {
     pub keys: KeyGroups,
     /// Whether the metric ever had a key.
     pub metric_known: bool,
-    /// The `__other__` keys that are relevant to the query, each with whether it is selected. The
-    /// values that the query needs were not stored for their events.
+    /// The keys for whose events a value that the query needs was not stored, each with whether it
+    /// is selected: `__other__` keys, and those with a value that was too long.
     pub others: Vec<(KeyId, bool)>,
     /// Whether the shard has events with names beyond the budget.
     pub names_beyond: bool,
@@ -28,25 +29,42 @@ pub struct Selection {
     pub may_be_beyond: bool,
 }
 
-/// A filter with its values as ids.
-enum ValueFilter<'q> {
+/// A filter on a dimension, for values that are given as ids.
+struct ValueFilter<'q> {
+    index: usize,
+    test: ValueTest<'q>,
+    /// The id of [`OTHER`], if the filter [`needs_long_texts`].
+    too_long: Option<ValueId>,
+}
+
+enum ValueTest<'q> {
     /// Compares ids. Values that no key has are left out.
-    Named { index: usize, negated: bool, values: Vec<ValueId> },
+    Named { negated: bool, values: Vec<ValueId> },
     /// Compares texts. The result is cached by value, however many keys have it.
-    Like { index: usize, filter: &'q DimensionFilter, judged: HashMap<ValueId, bool> },
+    Like { filter: &'q DimensionFilter, judged: HashMap<ValueId, bool> },
 }
 
 impl ValueFilter<'_> {
-    fn passes(&mut self, keys: &KeyTable, dimensions: &[ValueId]) -> bool {
-        let value = |index: usize| dimensions.get(index).copied().unwrap_or(NULL);
-        match self {
-            Self::Named { index, negated, values } => values.contains(&value(*index)) != *negated,
-            Self::Like { index, filter, judged } => {
-                let value = value(*index);
+    fn judge(&mut self, keys: &KeyTable, dimensions: &[ValueId]) -> Verdict {
+        let value = dimensions.get(self.index).copied().unwrap_or(NULL);
+        if self.too_long == Some(value) {
+            return Verdict::Unknown;
+        }
+        Verdict::of(match &mut self.test {
+            ValueTest::Named { negated, values } => values.contains(&value) != *negated,
+            ValueTest::Like { filter, judged } => {
                 *judged.entry(value).or_insert_with(|| filter.matches(keys.value(value)))
             }
-        }
+        })
     }
+}
+
+/// Whether a filter may match some texts that are too long for a key, which has [`OTHER`] in their
+/// place, but not all of them.
+fn needs_long_texts(filter: &DimensionFilter) -> bool {
+    let values = || filter.values.iter().flatten();
+    let may_match = filter.like.is_some() || values().any(|text| text.len() > DIMENSION_BYTES_MAX);
+    may_match && !values().any(|text| text == OTHER)
 }
 
 pub fn select(keys: &KeyTable, query: &ShardQuery) -> Selection {
@@ -89,7 +107,7 @@ pub fn select(keys: &KeyTable, query: &ShardQuery) -> Selection {
     let dimensions_matter =
         !query.group_by.iter().all(by_name) || !query.filters.iter().all(|f| by_name(&f.dimension));
     (selection.groups, selection.keys) = if dimensions_matter || parts.iter().any(Part::is_split) {
-        select_keys(keys, query, &parts)
+        select_keys(keys, query, &parts, &mut selection.others)
     } else {
         // Only the metric matters, so the per-metric totals are sufficient.
         select_metrics(keys, query, &parts)
@@ -157,10 +175,12 @@ fn select_metrics(
     (vec![Vec::new()], keys)
 }
 
+/// Selects the keys for any query. Those that a filter cannot judge are added to `unjudged`.
 fn select_keys(
     keys: &KeyTable,
     query: &ShardQuery,
     parts: &[Part<'_>],
+    unjudged: &mut Vec<(KeyId, bool)>,
 ) -> (Vec<GroupKey>, KeyGroups) {
     let mut filters: Vec<ValueFilter<'_>> =
         query.filters.iter().filter_map(|f| value_filter(keys, f)).collect();
@@ -171,9 +191,14 @@ fn select_keys(
     for part in parts {
         let own: &[KeyId] = if part.own { &part.metric.ids } else { &[] };
         let others: &[KeyId] = if part.others { &part.metric.others } else { &[] };
-        let passing = own
-            .iter()
-            .filter(|&&id| filters.iter_mut().all(|f| f.passes(keys, keys.dimensions(id))));
+        let passing = own.iter().filter(|&&id| {
+            let verdict =
+                Verdict::of_all(filters.iter_mut().map(|f| f.judge(keys, keys.dimensions(id))));
+            if verdict == Verdict::Unknown {
+                unjudged.push((id, false));
+            }
+            verdict == Verdict::Selected
+        });
         for &id in passing.chain(others) {
             let dimensions = keys.dimensions(id);
             values.clear();
@@ -252,6 +277,26 @@ enum Verdict {
     Unknown,
 }
 
+impl Verdict {
+    fn of(passes: bool) -> Self {
+        if passes { Self::Selected } else { Self::Excluded }
+    }
+
+    /// The verdict of several filters together.
+    #[inline]
+    fn of_all(verdicts: impl Iterator<Item = Self>) -> Self {
+        let mut all = Self::Selected;
+        for verdict in verdicts {
+            match verdict {
+                Self::Selected => {}
+                Self::Excluded => return verdict,
+                Self::Unknown => all = verdict,
+            }
+        }
+        all
+    }
+}
+
 /// Decides whether the events under a metric's `__other__` keys pass the filters. A filter that
 /// explicitly names [`OTHER`] matches them.
 fn other_verdict(query: &ShardQuery, metric: &str) -> Verdict {
@@ -267,12 +312,7 @@ fn other_verdict(query: &ShardQuery, metric: &str) -> Verdict {
             _ => Verdict::Unknown,
         }
     };
-    let verdicts = query.filters.iter().map(judge);
-    verdicts.fold(Verdict::Selected, |all, one| match (all, one) {
-        (Verdict::Excluded, _) | (_, Verdict::Excluded) => Verdict::Excluded,
-        (Verdict::Unknown, _) | (_, Verdict::Unknown) => Verdict::Unknown,
-        _ => Verdict::Selected,
-    })
+    Verdict::of_all(query.filters.iter().map(judge))
 }
 
 /// Whether the query needs values that the `__other__` keys of this metric do not have.
@@ -285,8 +325,7 @@ fn needs_more(query: &ShardQuery, metric: &str) -> bool {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Judged {
     pub group: Option<GroupKey>,
-    /// Set for an `__other__` key that is relevant to the query, and says whether the key is
-    /// selected; see [`Selection::others`].
+    /// Set for a key of [`Selection::others`], and says whether it is selected.
     pub other: Option<bool>,
 }
 
@@ -311,22 +350,28 @@ pub fn judge(query: &ShardQuery, key: KeyView<'_>, may_be_beyond: bool) -> Judge
         return Judged { group: None, other: is_beyond.then_some(false) };
     }
     let value = |at: usize| key.dimensions().nth(at).flatten();
-    let passes = |f: &DimensionFilter| match f.dimension {
-        DimensionRef::EventName => name_passes(f, key.metric),
-        DimensionRef::Index(at) => f.matches(value(at)),
+    let of_filter = |f: &DimensionFilter| match f.dimension {
+        DimensionRef::EventName => Verdict::of(name_passes(f, key.metric)),
+        DimensionRef::Index(at) => match value(at) {
+            Some(OTHER) if needs_long_texts(f) => Verdict::Unknown,
+            value => Verdict::of(f.matches(value)),
+        },
     };
-    let verdict = if is_other { other_verdict(query, key.metric) } else { Verdict::Excluded };
-    let is_selected =
-        if is_other { verdict == Verdict::Selected } else { query.filters.iter().all(passes) };
+    let verdict = match is_other {
+        true => other_verdict(query, key.metric),
+        false => Verdict::of_all(query.filters.iter().map(of_filter)),
+    };
+    let other = match verdict {
+        Verdict::Selected => (is_other && needs_more(query, key.metric)).then_some(true),
+        Verdict::Excluded => None,
+        Verdict::Unknown => Some(false),
+    };
     let text = |d: &DimensionRef| match d {
         DimensionRef::EventName => Some(key.metric.to_owned()),
         DimensionRef::Index(at) => value(*at).map(str::to_owned),
     };
-    Judged {
-        group: is_selected.then(|| query.group_by.iter().map(text).collect()),
-        other: (verdict != Verdict::Excluded && needs_more(query, key.metric))
-            .then_some(verdict == Verdict::Selected),
-    }
+    let group = (verdict == Verdict::Selected).then(|| query.group_by.iter().map(text).collect());
+    Judged { group, other }
 }
 
 fn group_key(
@@ -344,11 +389,14 @@ fn group_key(
 
 fn value_filter<'q>(keys: &KeyTable, filter: &'q DimensionFilter) -> Option<ValueFilter<'q>> {
     let DimensionRef::Index(index) = filter.dimension else { return None };
-    if filter.like.is_some() {
-        return Some(ValueFilter::Like { index, filter, judged: HashMap::new() });
-    }
-    let values = filter.values.iter().filter_map(|v| keys.value_id(v.as_deref())).collect();
-    Some(ValueFilter::Named { index, negated: filter.negated, values })
+    let test = if filter.like.is_some() {
+        ValueTest::Like { filter, judged: HashMap::new() }
+    } else {
+        let values = filter.values.iter().filter_map(|v| keys.value_id(v.as_deref())).collect();
+        ValueTest::Named { negated: filter.negated, values }
+    };
+    let too_long = keys.value_id(Some(OTHER)).filter(|_| needs_long_texts(filter));
+    Some(ValueFilter { index, test, too_long })
 }
 
 /// Whether an event name passes the filter. Filters on other dimensions always pass.

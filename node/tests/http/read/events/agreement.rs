@@ -1,10 +1,12 @@
 //! An answer does not depend on whether counts or raw events give it, nor on where these are.
 
+use reqwest::Method;
 use serde_json::{Value, json};
 use tallymesh_protocol::limits::EVENTS_GROUPS_MAX;
 use tallymesh_protocol::time::DAY_MS;
 
-use crate::http::harness::TestNode;
+use crate::http::admin::replays::until_done;
+use crate::http::harness::{TestNode, answer};
 
 async fn send(node: &TestNode, events: impl IntoIterator<Item = Value>) {
     let lines = Vec::from_iter(events.into_iter().map(|event| event.to_string()));
@@ -108,4 +110,89 @@ async fn people_by_too_many_pages_are_incomplete_but_only_for_the_time_that_has_
     let week = node.get(&format!("/v1/query?range=7d&{query}")).await.body;
     assert_eq!(week["receipt"]["complete"], false, "{week}");
     assert_eq!(rows(&node, query).await, json!([["today", 1]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_that_has_no_room_for_long_texts_does_not_change_what_filters_find() {
+    let node = TestNode::start().await;
+    let (ms, long) = (node.node().app().now_ms() - 600_000, format!("/cart?{}", "x".repeat(1_100)));
+    let view =
+        |page: &str, plan| json!({"event": "view", "timestamp": ms, "page": page, "plan": plan});
+    send(&node, [view("/", "pro"), view("/", "free"), view(&long, "pro")]).await;
+    let is_long = format!("page:{long}");
+    let cases = [("page^=/cart", 1), ("!page^=/cart", 2), (&is_long, 1), ("!page:/", 1)];
+    let check = async || {
+        for (filter, count) in cases {
+            let query = format!("metric=view&cache=off&filter={filter}");
+            assert_eq!(rows(&node, &query).await, json!([[null, count]]), "{filter}");
+        }
+    };
+    check().await;
+    let keep = "/v1/query/keep?metric=view&range=1h&group_by=page,plan&as=views";
+    assert!(answer(node.request(Method::POST, keep)).await.is_ok());
+    until_done(&node, "views").await;
+    check().await;
+    for (filter, count, share) in
+        [("!page^=/cart", 2, 1.0 / 3.0), ("page^=/,plan:free", 1, 0.0), ("!page:/", 1, 0.0)]
+    {
+        let got = node.get(&format!("/v1/query?range=1h&metric=views&filter={filter}")).await.body;
+        assert_eq!(got["data"][0]["values"]["count"], count, "{filter}");
+        assert_eq!(got["receipt"]["other_share"].as_f64(), Some(share), "{filter}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_property_with_the_name_of_a_field_is_pointed_out() {
+    let node = TestNode::start().await;
+    let properties = json!({"country": "US", "device": "phone", "user_id": "ada", "page": "/"});
+    send(&node, [json!({"event": "view", "properties": properties})]).await;
+    send(&node, [json!({"event": "buy", "country": "DE", "properties": properties})]).await;
+    send(&node, [json!({"event": "call"})]).await;
+    for (query, meant) in [
+        ("filter=country:US", "properties.country"),
+        ("group_by=device", "properties.device"),
+        ("group_by=page,country", "properties.country"),
+        ("group_by=user_id", "properties.user_id"),
+    ] {
+        let got = node.get(&format!("/v1/query?metric=view&range=1h&{query}")).await;
+        assert_eq!((got.status, got.body["did_you_mean"].as_str()), (422, Some(meant)), "{got:?}");
+    }
+    for (query, count) in [
+        ("metric=view&filter=properties.country:US", 1),
+        ("metric=view&group_by=country_code", 1),
+        ("metric=buy&filter=country:US", 0),
+        ("metric=call&group_by=country", 1),
+    ] {
+        assert_eq!(rows(&node, query).await, json!([[null, count]]), "{query}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_that_is_refused_for_a_typo_cannot_be_kept_either() {
+    let node = TestNode::start().await;
+    send(&node, [json!({"event": "buy", "plan": "pro", "amount": 5})]).await;
+    let keep = async |query: &str| {
+        let path = format!("/v1/query/keep?metric=buy&range=1h&{query}");
+        answer(node.request(Method::POST, &path)).await
+    };
+    for (query, meant) in [
+        ("group_by=paln", "plan"),
+        ("filter=paln:pro", "plan"),
+        ("group_by=plan&agg=sum(amuont)", "amount"),
+    ] {
+        let got = keep(query).await;
+        assert_eq!((got.status, got.body["did_you_mean"].as_str()), (422, Some(meant)), "{got:?}");
+    }
+    assert!(keep("group_by=plan&filter=!internal:true").await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_two_columns_of_csv_have_one_name() {
+    let node = TestNode::start().await;
+    send(&node, [json!({"event": "race", "properties": {"time": "9.58", "count": 8, "lane": 4}})])
+        .await;
+    let path = "/v1/query?metric=race&range=1h&step=1h&group_by=time,lane,count&format=csv";
+    let csv = node.request(Method::GET, path).send().await.expect("answered").text().await;
+    let csv = csv.expect("a text");
+    assert_eq!(csv.lines().next(), Some("time,properties.time,lane,properties.count,count"));
 }
