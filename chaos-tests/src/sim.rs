@@ -31,7 +31,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use invariants::Stats;
-use liveness::{HEALED_WITHIN, describe, is_level};
+use liveness::{HEALED_WITHIN, describe, has_leaders, is_level};
 use operator::Fleet;
 pub use plan::{Plan, Weights};
 use random::Random;
@@ -218,6 +218,13 @@ fn has_failed(world: &World) -> bool {
 async fn settle(world: &Arc<World>, fleet: &Arc<Fleet>) -> bool {
     let began = Instant::now();
     let healed = timeout(HEALED_WITHIN, async {
+        if world.plan.slower_us > 0 {
+            while !has_leaders(world) {
+                sleep(Duration::from_millis(50)).await;
+            }
+            world.note(format_args!("leaders after {:?}, and disks are quick", began.elapsed()));
+            world.all_nodes().iter().for_each(|node| node.slower_us.store(0, Ordering::Relaxed));
+        }
         // Writers notice that the run is over, and record the requests whose outcome they do not
         // know.
         while world.writing.load(Ordering::Relaxed) > 0 {

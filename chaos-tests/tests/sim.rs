@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use tallymesh_chaos_tests::sim::{Options, Plan, Report, Weights, run};
 
@@ -10,6 +11,7 @@ use tallymesh_chaos_tests::sim::{Options, Plan, Report, Weights, run};
 const SEEDS: u64 = 200;
 /// Number of seeds for a test of one kind of fault.
 const MUTE_SEEDS: u64 = 12;
+const SLOW_SEEDS: u64 = 12;
 const SET_BACK_SEEDS: u64 = 40;
 
 /// Runs seeds on all cores, starting them in order. Calls `seen` with each report as it arrives.
@@ -103,6 +105,46 @@ fn receivers_of_snapshots_that_never_answer_are_told_again() {
     });
     assert!(failed.is_empty(), "{failed:?}");
     assert!(installed > 0, "the seeds are about something");
+}
+
+/// Each election takes many syncs, so on disks that stay slow it takes longer than the pause after
+/// which another candidate would try on quick ones.
+#[test]
+fn leaders_are_elected_while_each_sync_takes_a_second() {
+    fn slow(plan: &mut Plan) {
+        plan.weights = Weights { kill: 3, power_cut_of_all: 1, ..Weights::default() };
+        plan.slower_us = 1_000_000;
+        (plan.cut_after_vote, plan.cut_after_append, plan.cut_at_install) = (0, 0, 0);
+        (plan.dropped, plan.mute_install) = (0, 0);
+    }
+    let is_traced = number("TALLYMESH_SIM_TRACE", 0) > 0;
+    let options = Options { plan: Some(slow), is_traced, ..Options::default() };
+    let mut failed = Vec::new();
+    let (from, count) =
+        (number("TALLYMESH_SIM_FROM", 0), number("TALLYMESH_SIM_SEEDS", SLOW_SEEDS));
+    run_all(from, count, &options, |report| {
+        report.trace.iter().for_each(|line| println!("{line}"));
+        if !report.violations.is_empty() {
+            eprintln!("{}", report.failure());
+            failed.push(report.seed);
+        }
+    });
+    assert!(failed.is_empty(), "{failed:?}");
+}
+
+/// Replicas answer no heartbeat during a sync, and under load they sync all the time.
+#[test]
+fn reads_are_answered_while_each_sync_takes_a_second() {
+    fn slow(plan: &mut Plan) {
+        plan.weights = Weights::default();
+        (plan.slower_us, plan.faults_for) = (1_000_000, Duration::from_secs(60));
+        (plan.cut_after_vote, plan.cut_after_append, plan.cut_at_install) = (0, 0, 0);
+        (plan.dropped, plan.cut_at_end) = (0, false);
+    }
+    run_all(0, 2, &Options { plan: Some(slow), ..Options::default() }, |report| {
+        assert!(report.violations.is_empty(), "{}", report.failure());
+        assert!(report.stats.linearizable_reads >= 5, "{:?}", report.stats);
+    });
 }
 
 /// Enables only disk rollbacks, so that any data loss is a bug in the election.

@@ -6,6 +6,7 @@
     ops/bench/fleet.py target/release/tallymesh rejoin --events 6000000 --offer 100000 --set peer.bulk_rate=32MiB
     ops/bench/fleet.py target/release/tallymesh restart --sync-ms 150
     ops/bench/fleet.py target/release/tallymesh slow --sync-ms 1000
+    ops/bench/fleet.py target/release/tallymesh elect --sync-ms 1000
     ops/bench/fleet.py target/release/tallymesh upgrade --old ../older/target/release/tallymesh
 
 cost: one node alone, three nodes with one copy of each shard, and three with three, each on new directories; the same events go through one of the nodes, and the
@@ -13,7 +14,8 @@ CPU of all of them is read. back: of three nodes with three copies one is killed
 new place. Timed until every shard has all three copies and none lacks an entry. upgrade: three nodes of an older build take events all the time; one is restarted
 with the newer build, goes back to the older, and then all are restarted with the newer, one by one; in the end every node has to have counted every event once.
 rejoin: like back, but events keep coming while the node catches up. restart: each node in turn gets SIGTERM and is started again while events come.
-slow: three writers send for 25 s to three nodes whose disks have just become slow; with --slow-nodes 1, only one of them has.
+slow: three writers send, and one reader asks, for 25 s at three nodes whose disks have just become slow; with --slow-nodes 1, only one of them has.
+elect: on slow disks, the time until all shards take events again: after one node is killed, at an empty node that replaces it, after all are killed and started, and in a new fleet.
 """
 
 import argparse
@@ -36,6 +38,7 @@ READY_WITHIN_S = 60
 STOP_WITHIN_S = 30
 WHOLE_WITHIN_S = 300
 SLOW_WRITING_S = 25
+ELECTED_WITHIN_S = 180
 SENDERS = 4
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -317,7 +320,11 @@ def slow(binary, args):
         switch.touch()
         writers = Writers(fleet)
         try:
-            time.sleep(SLOW_WRITING_S)
+            until, answered = time.monotonic() + SLOW_WRITING_S, []
+            while time.monotonic() < until:
+                answered.append(is_answered(fleet.http[len(answered) % 3]))
+                time.sleep(0.2)
+            print(f"{sum(answered)} of {len(answered)} queries answered in full")
             print(f"{writers.acked} events acked in {SLOW_WRITING_S} s; longest time without an ack {writers.take_gap():.2f} s", flush=True)
         finally:
             switch.unlink()
@@ -325,6 +332,57 @@ def slow(binary, args):
         check_counts(fleet, writers)
 
     with_fleet(binary, 3, 3, write, args.set)
+
+
+def is_answered(port):
+    try:
+        return counted(port) is not None
+    except (OSError, AssertionError):
+        return False
+
+
+def elect(binary, args):
+    def time_until_acked(fleet, what, nodes=(), via=0):
+        began = time.monotonic()
+        for n in nodes:
+            fleet.processes[n] = subprocess.Popen(fleet.commands[n], stdout=subprocess.DEVNULL)
+        # So many names reach every shard.
+        body = json.dumps([{"event_id": str(uuid.uuid4()), "event": f"e{n}"} for n in range(200)]).encode()
+        request = urllib.request.Request(f"http://127.0.0.1:{fleet.http[via]}/v1/events", body, {"content-type": "application/json"})
+        while time.monotonic() < began + ELECTED_WITHIN_S:
+            try:
+                urllib.request.urlopen(request, timeout=ELECTED_WITHIN_S).close()
+                return print(f"{what}: events are acked after {time.monotonic() - began:.1f} s", flush=True)
+            except OSError:
+                time.sleep(0.1)
+        print(f"{what}: no ack within {ELECTED_WITHIN_S} s", flush=True)
+
+    def kill_and_start(fleet):
+        switch, nodes = fleet.directory / "slow", range(len(fleet.processes))
+        library = slow_syncs(args.sync_ms, fleet.directory, switch)
+        fleet.wait_until_whole()
+        fleet.stop()
+        for command in fleet.commands[:args.slow_nodes]:
+            command[:0] = ["env", f"LD_PRELOAD={library}"]
+        fleet.start()
+        fleet.wait_until_whole()
+        time.sleep(2 * args.settle)
+        switch.touch()
+        time_until_acked(fleet, "no fault")
+        fleet.kill(2)
+        time_until_acked(fleet, "one node killed")
+        shutil.rmtree(fleet.data_dir(2))
+        time_until_acked(fleet, "replaced by an empty one", [2], via=2)
+        for n in nodes:
+            fleet.kill(n)
+        time_until_acked(fleet, "all killed and started", nodes)
+        for n in nodes:
+            fleet.kill(n)
+            shutil.rmtree(fleet.data_dir(n))
+        time_until_acked(fleet, "a new fleet", nodes)
+        switch.unlink()
+
+    with_fleet(binary, 3, 3, kill_and_start, args.set)
 
 
 def upgrade(binary, args):
@@ -397,7 +455,7 @@ def rejoin(binary, args):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=pathlib.Path, help="a release build")
-    parser.add_argument("what", choices=["cost", "back", "rejoin", "restart", "slow", "upgrade"])
+    parser.add_argument("what", choices=["cost", "back", "rejoin", "restart", "slow", "elect", "upgrade"])
     parser.add_argument("--old", type=pathlib.Path, help="upgrade: the build to begin with")
     parser.add_argument("--nodes", type=int, default=3, choices=[3, 5], help="upgrade: nodes, each with a copy of every shard")
     parser.add_argument("--stream", default="sparse", choices=["sparse", "dense"])
@@ -406,10 +464,10 @@ def main():
     parser.add_argument("--settle", type=float, default=5, help="seconds between the fleet's founding and the first event")
     parser.add_argument("--offer", type=int, default=100_000, help="rejoin: events a second while the node catches up")
     parser.add_argument("--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="a setting of all nodes")
-    parser.add_argument("--sync-ms", type=int, default=0, help="restart, slow: makes each sync this much slower (Linux, needs cc)")
-    parser.add_argument("--slow-nodes", type=int, default=3, choices=[1, 2, 3], help="slow: how many nodes have such a disk")
+    parser.add_argument("--sync-ms", type=int, default=0, help="restart, slow, elect: makes each sync this much slower (Linux, needs cc)")
+    parser.add_argument("--slow-nodes", type=int, default=3, choices=[1, 2, 3], help="slow, elect: how many nodes have such a disk")
     args = parser.parse_args()
-    {"cost": cost, "back": back, "rejoin": rejoin, "restart": restart, "slow": slow, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
+    {"cost": cost, "back": back, "rejoin": rejoin, "restart": restart, "slow": slow, "elect": elect, "upgrade": upgrade}[args.what](args.binary.resolve(), args)
 
 
 if __name__ == "__main__":

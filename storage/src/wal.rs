@@ -357,6 +357,11 @@ impl Wal {
         self.shared.at_work_for(now)
     }
 
+    /// How long the latest sync took. Zero before the first.
+    pub fn last_sync(&self) -> Duration {
+        self.shared.last_sync()
+    }
+
     /// Marks a group as stopped. It writes no more snapshots, so it must not count towards
     /// [`Wal::held_bytes`], but its entries are kept for repair. None of them counts as saved,
     /// because nobody will purge them.

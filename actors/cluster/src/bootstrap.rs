@@ -57,6 +57,9 @@ pub const ASK_INTERVAL: Duration = Duration::from_millis(200);
 pub const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 /// A proposal or join request without a result after this time is abandoned.
 pub const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each node saves a proposal before it accepts it, which takes long on slow disks. So the time for
+/// a proposal doubles whenever it runs out, up to this limit.
+pub const PROPOSAL_TIME_MAX: Duration = Duration::from_secs(16);
 /// Pause after a rejected join request. Each request adds an entry to the log of the metadata
 /// group, whatever the result.
 const REJECTED_PAUSE: Duration = Duration::from_millis(500);
@@ -152,6 +155,8 @@ pub struct Bootstrap {
     durable: PersistentState,
     reports: BTreeMap<NodeId, (Report, Duration)>,
     round: Option<Round>,
+    /// Time for the current proposal, or the next.
+    proposal_time: Duration,
     join_attempt: Option<JoinAttempt>,
     requests: u64,
     asked_at: Option<Duration>,
@@ -172,6 +177,7 @@ impl Bootstrap {
             durable,
             reports: BTreeMap::new(),
             round: None,
+            proposal_time: ROUND_TIMEOUT,
             join_attempt: None,
             requests: 0,
             asked_at: None,
@@ -348,8 +354,9 @@ impl Bootstrap {
             }
         }
         self.reports.retain(|_, (_, at)| now < *at + REPORT_AGE_MAX);
-        if self.round.as_ref().is_some_and(|round| now >= round.began + ROUND_TIMEOUT) {
+        if self.round.as_ref().is_some_and(|round| now >= round.began + self.proposal_time) {
             self.round = None;
+            self.proposal_time = PROPOSAL_TIME_MAX.min(2 * self.proposal_time);
         }
         if self.join_attempt.as_ref().is_some_and(|join_attempt| now >= join_attempt.until) {
             self.join_attempt = None;

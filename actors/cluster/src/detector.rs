@@ -8,11 +8,12 @@
 //! openraft's own elections are disabled. A process that was suspended would find all election
 //! timeouts expired when it resumes, and would depose every leader.
 
+pub mod campaigns;
 pub mod failovers;
 pub mod leaders;
 pub mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,12 +22,12 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tallymesh_peer::names::{NodeName, node_names};
-use tallymesh_peer::stall_clock::StallAwareClock;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::{Group, RaftReplica};
 use tallymesh_supervision::Context;
 use tokio::task::JoinSet;
 
+use campaigns::{FailureDetector, LeaderStatus, Nodes};
 use failovers::Liveness;
 
 use super::Cluster;
@@ -40,153 +41,12 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const HEARTBEAT_AGE_MAX: Duration = Duration::from_millis(1_000);
 /// How often all groups are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(40);
-/// Delay of the first candidate after a leader is lost: the session may come back at once.
-const ELECTION_DELAY: Duration = Duration::from_millis(20);
-/// Delay between the first campaigns of successive candidates. The first candidate may be refused
-/// by a voter whose lease on the old leader has not expired; by the next candidate's turn it has.
-const ELECTION_STAGGER: Duration = Duration::from_millis(60);
-/// Base delay before the next campaign, after this node or another one has campaigned. The delay is
-/// randomised by up to 50% in either direction, and doubles up to a maximum. An election takes two
-/// fsyncs, and further candidates would disturb it.
-const ELECTION_BACKOFF: Duration = Duration::from_millis(120);
-const ELECTION_BACKOFF_DOUBLINGS_MAX: u32 = 4;
-/// Delay before asking again whether this replica may campaign.
-const DEFERRED_ELECTION_PAUSE: Duration = Duration::from_millis(200);
-/// A connected leader has to claim its leadership within this time.
-const UNRESPONSIVE_TIME_MAX: Duration = Duration::from_millis(1_500);
 /// A leader that sent entries or heartbeats within this time is not considered lost, whatever it
 /// claims: its machine may just be slow.
 const HEARD_TIME_MAX: Duration = Duration::from_millis(1_500);
 
-/// State of a group's leader, as a follower sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaderStatus {
-    /// The leader is connected and claims its leadership.
-    Active,
-    /// There is no leader, it is not connected, or it says itself that it cannot lead.
-    Lost,
-    /// The leader is connected but does not claim its leadership: it may not know yet that it
-    /// leads, or its replica has stopped.
-    Unresponsive,
-}
-
 /// A candidate whose log is too short to win leaves the election to others for this long.
 pub const SHORT_LOG_PAUSE: Duration = Duration::from_secs(3);
-
-/// A group without a leader.
-#[derive(Clone, Copy, Debug)]
-struct LeaderLoss {
-    status: LeaderStatus,
-    since: Duration,
-    /// When a campaign was last seen, by this node or another one.
-    last_campaign: Duration,
-    term: u64,
-    attempts: u32,
-    deferred_until: Duration,
-}
-
-/// Decides when a follower campaigns. It uses a [`StallAwareClock`]: a node that gets no CPU time
-/// hears from every leader late, and the elections that it would start make the overload worse.
-/// Pure.
-pub struct FailureDetector {
-    clock: StallAwareClock,
-    groups: BTreeMap<ShardId, LeaderLoss>,
-}
-
-impl Default for FailureDetector {
-    fn default() -> Self {
-        Self { clock: StallAwareClock::new(CHECK_INTERVAL), groups: BTreeMap::new() }
-    }
-}
-
-impl FailureDetector {
-    /// Whether this member should campaign now. `order` is the order in which members take over;
-    /// `now` is monotonic time.
-    #[expect(clippy::too_many_arguments, reason = "everything observed at one moment")]
-    pub fn should_campaign(
-        &mut self,
-        shard: ShardId,
-        group: &Group,
-        status: LeaderStatus,
-        me: u64,
-        connected: &BTreeSet<u64>,
-        order: &[u64],
-        now: Duration,
-    ) -> bool {
-        let now = self.clock.tick(now);
-        if status == LeaderStatus::Active
-            || group.leads
-            || !group.voters.contains(&me)
-            || !group.has_majority(connected)
-        {
-            self.groups.remove(&shard);
-            return false;
-        }
-        let candidates: Vec<u64> = order
-            .iter()
-            .copied()
-            .filter(|member| connected.contains(member) && Some(*member) != group.leader)
-            .collect();
-        let rank =
-            candidates.iter().position(|member| *member == me).unwrap_or(candidates.len()) as u32;
-        let fresh = LeaderLoss {
-            status,
-            since: now,
-            last_campaign: now,
-            term: group.term,
-            attempts: 0,
-            deferred_until: now,
-        };
-        let loss = self.groups.entry(shard).or_insert(fresh);
-        if status == LeaderStatus::Lost && loss.status == LeaderStatus::Unresponsive {
-            *loss = fresh;
-        }
-        if group.term > loss.term {
-            (loss.term, loss.last_campaign) = (group.term, now);
-            loss.attempts += 1;
-        }
-        let delay = if loss.status == LeaderStatus::Unresponsive {
-            UNRESPONSIVE_TIME_MAX
-        } else {
-            ELECTION_DELAY
-        };
-        let due = match loss.attempts {
-            0 => loss.since + delay + ELECTION_STAGGER * rank,
-            more => loss.last_campaign + backoff(more, me, shard, loss.term),
-        };
-        if now < due.max(loss.deferred_until) {
-            return false;
-        }
-        loss.last_campaign = now;
-        loss.attempts += 1;
-        true
-    }
-
-    /// How long the group has been without a leader.
-    pub fn leaderless_for(&self, shard: ShardId) -> Duration {
-        self.groups
-            .get(&shard)
-            .map_or(Duration::ZERO, |loss| self.clock.time().saturating_sub(loss.since))
-    }
-
-    /// Postpones a campaign that this replica was not allowed to start. It does not count as an
-    /// attempt.
-    pub fn defer(&mut self, shard: ShardId) {
-        if let Some(loss) = self.groups.get_mut(&shard) {
-            loss.attempts = loss.attempts.saturating_sub(1);
-            loss.deferred_until = self.clock.time() + DEFERRED_ELECTION_PAUSE;
-        }
-    }
-}
-
-/// Delay before the next campaign. Differs between members and attempts, but is deterministic.
-fn backoff(attempts: u32, me: u64, shard: ShardId, term: u64) -> Duration {
-    let longest = ELECTION_BACKOFF * (1 << (attempts - 1).min(ELECTION_BACKOFF_DOUBLINGS_MAX));
-    let mixed = (me ^ u64::from(shard.0) ^ term.rotate_left(32) ^ u64::from(attempts))
-        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        >> 48;
-    longest / 2 + longest * (mixed as u32) / (1 << 16)
-}
 
 impl Cluster {
     fn leader_status(
@@ -220,6 +80,13 @@ impl Cluster {
             _ if !connected.contains(&member) => Liveness::Unreachable,
             Some(at) if now.saturating_sub(at) > HEARTBEAT_AGE_MAX => Liveness::SilentSince(at),
             Some(_) | None => Liveness::Responding,
+        }
+    }
+
+    fn sync_time_of(&self, member: u64) -> Duration {
+        match member == self.inner.me {
+            true => self.local().sync_time(),
+            false => self.inner.leaders.sync_time_of(member),
         }
     }
 
@@ -331,7 +198,8 @@ fn check_groups(
 ) {
     cluster.pause_heartbeats_if_disk_hangs();
     let (connected, now, state) = (cluster.connected(), cluster.now(), cluster.state());
-    let me = cluster.inner.me;
+    let sync_time = |member| cluster.sync_time_of(member);
+    let nodes = Nodes { me: cluster.inner.me, connected: &connected, sync_time: &sync_time, now };
     for (shard, replica) in cluster.replicas() {
         let group = replica.group();
         cluster.note_leadership(shard, group.leads.then_some(group.term));
@@ -350,7 +218,7 @@ fn check_groups(
             .map(|placement| placement.replicas.clone())
             .unwrap_or_default();
         let status = cluster.leader_status(shard, group.leader, &connected, now);
-        if detector.lock().should_campaign(shard, &group, status, me, &connected, &order, now) {
+        if detector.lock().should_campaign(shard, &group, status, &order, nodes) {
             campaigns.spawn(campaign(cluster.clone(), shard, group, detector.clone()));
         }
     }
@@ -361,7 +229,7 @@ fn check_groups(
         let order: Vec<u64> = group.voters.iter().copied().collect();
         // A stopped replica cannot campaign.
         if meta.stop_reason().is_none()
-            && detector.lock().should_campaign(META, &group, status, me, &connected, &order, now)
+            && detector.lock().should_campaign(META, &group, status, &order, nodes)
         {
             campaigns.spawn(campaign(cluster.clone(), META, group, detector.clone()));
         }
@@ -376,9 +244,7 @@ async fn campaign(
     group: Group,
     detector: Arc<Mutex<FailureDetector>>,
 ) {
-    // A replica with a shorter log cannot win, and its terms would keep others from winning. It
-    // still campaigns once, which ends its lease on the old leader, so that it can vote for
-    // others.
+    // A replica with a shorter log cannot win, and its terms would keep others from winning.
     let is_behind = group.leader.is_none() && cluster.is_behind(shard, SHORT_LOG_PAUSE, &group);
     if is_behind
         || cluster.is_leaving()
@@ -416,160 +282,6 @@ async fn campaign(
         Err(held) => {
             tracing::debug!(%shard, %held, "not campaigning for leadership");
             detector.lock().defer(shard);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SHARD: ShardId = ShardId(3);
-
-    fn group(leader: Option<u64>) -> Group {
-        Group { leader, voters: [1, 2, 3].into(), ..Group::default() }
-    }
-
-    fn at(ms: u64) -> Duration {
-        Duration::from_millis(ms)
-    }
-
-    #[test]
-    fn candidates_campaign_one_after_the_other_until_there_is_a_leader() {
-        let (mut second, mut third) = (FailureDetector::default(), FailureDetector::default());
-        let (connected, order) = (BTreeSet::from([2, 3]), [1, 2, 3]);
-        let (mut campaigns, mut term) = (Vec::new(), 1);
-        for ms in 0..1_000 {
-            let group = Group { term, ..group(Some(1)) };
-            // A campaign raises the term, which the others notice.
-            for (me, detector) in [(2, &mut second), (3, &mut third)] {
-                if detector.should_campaign(
-                    SHARD,
-                    &group,
-                    LeaderStatus::Lost,
-                    me,
-                    &connected,
-                    &order,
-                    at(ms),
-                ) {
-                    campaigns.push((me, ms));
-                    term += u64::from(campaigns.len() > 1);
-                }
-            }
-        }
-        assert_eq!(
-            campaigns[..2],
-            [(2, 20), (3, 80)],
-            "the first one is refused, and nobody has its term"
-        );
-        let apart: Vec<u64> = campaigns[1..].windows(2).map(|pair| pair[1].1 - pair[0].1).collect();
-        assert!(apart.iter().all(|ms| *ms >= 55) && campaigns.len() < 10, "{campaigns:?}");
-        assert!(
-            !second.should_campaign(
-                SHARD,
-                &group(Some(3)),
-                LeaderStatus::Active,
-                2,
-                &connected,
-                &order,
-                at(1_000)
-            ),
-            "there is a leader"
-        );
-        assert!(
-            !second.should_campaign(
-                SHARD,
-                &group(Some(1)),
-                LeaderStatus::Lost,
-                2,
-                &connected,
-                &order,
-                at(1_001)
-            ),
-            "a new loss"
-        );
-    }
-
-    #[test]
-    fn campaign_of_another_node_is_waited_for() {
-        let mut detector = FailureDetector::default();
-        let (connected, order) = (BTreeSet::from([2, 3]), [1, 2, 3]);
-        let mut look = |ms, term| {
-            detector.should_campaign(
-                SHARD,
-                &Group { term, ..group(None) },
-                LeaderStatus::Lost,
-                3,
-                &connected,
-                &order,
-                at(ms),
-            )
-        };
-        assert!(!look(0, 1) && !look(70, 2), "the other stood");
-        assert!((71..130).all(|ms| !look(ms, 2)));
-        assert!((130..260).any(|ms| look(ms, 2)));
-    }
-
-    #[test]
-    fn connected_leader_gets_time_for_a_heartbeat() {
-        let mut detector = FailureDetector::default();
-        let (all, order) = (BTreeSet::from([1, 2, 3]), [1, 2, 3]);
-        let mut first = |ms, status| {
-            detector.should_campaign(SHARD, &group(Some(1)), status, 2, &all, &order, at(ms))
-        };
-        assert!((0..1_500).all(|ms| !first(ms, LeaderStatus::Unresponsive)));
-        assert!(first(1_500, LeaderStatus::Unresponsive), "its replica has stopped");
-        assert!(!first(1_501, LeaderStatus::Lost));
-        assert!(
-            first(1_521, LeaderStatus::Lost),
-            "and then its session ended: no longer wait than for any other"
-        );
-    }
-
-    #[test]
-    fn paused_node_does_not_hold_the_pause_against_leaders() {
-        let mut detector = FailureDetector::default();
-        let (all, order) = (BTreeSet::from([1, 2, 3]), [1, 2, 3]);
-        let mut look = |ms, status| {
-            detector.should_campaign(SHARD, &group(Some(1)), status, 2, &all, &order, at(ms))
-        };
-        assert!(
-            !look(0, LeaderStatus::Unresponsive) && !look(10_000, LeaderStatus::Unresponsive),
-            "it has not heard what came meanwhile"
-        );
-        // An overloaded machine runs the check five times less often.
-        assert!((1..18).all(|turn| !look(10_000 + turn * 200, LeaderStatus::Unresponsive)));
-        assert!(look(13_600, LeaderStatus::Unresponsive), "a busy node, too, finds out in the end");
-    }
-
-    #[test]
-    fn no_campaign_without_a_majority_or_a_vote() {
-        let mut detector = FailureDetector::default();
-        for ms in 0..1_000 {
-            assert!(
-                !detector.should_campaign(
-                    SHARD,
-                    &group(Some(1)),
-                    LeaderStatus::Lost,
-                    2,
-                    &BTreeSet::from([2]),
-                    &[1, 2, 3],
-                    at(ms)
-                ),
-                "alone"
-            );
-            assert!(
-                !detector.should_campaign(
-                    SHARD,
-                    &group(Some(1)),
-                    LeaderStatus::Lost,
-                    4,
-                    &BTreeSet::from([2, 3, 4]),
-                    &[1, 2, 3],
-                    at(ms)
-                ),
-                "no voter"
-            );
         }
     }
 }

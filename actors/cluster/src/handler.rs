@@ -53,9 +53,13 @@ impl JoinGate for MetadataGate {
     fn admit(&self, joining: NodeDescriptor) -> BoxFuture<'static, Result<(), String>> {
         let cluster = self.0.clone();
         async move {
+            let state = cluster.state();
+            // On slow disks, the decision comes after the request that asked for it has timed out.
+            if state.present().any(|(_, member)| NodeDescriptor::from(member) == joining) {
+                return Ok(());
+            }
             // A member is dead if it is neither connected nor alive in gossip.
             let (alive, connected) = (cluster.alive(), cluster.connected());
-            let state = cluster.state();
             let is_dead = |number: &u64| !alive.contains(number) && !connected.contains(number);
             let dead = state
                 .present()
@@ -219,7 +223,11 @@ impl Cluster {
                 })
             }
             Ask::LeaderLost { shard } => {
-                messages::to_bytes(self.has_lost_leader(ShardId(shard)).await)
+                let is_lost = self.has_lost_leader(ShardId(shard)).await;
+                if is_lost && let Some(server) = self.server_of(ShardId(shard)) {
+                    server.voter().give_up_leader();
+                }
+                messages::to_bytes(is_lost)
             }
             Ask::TimeoutNow { shard } => {
                 let shard = ShardId(shard);
@@ -379,6 +387,7 @@ impl Cluster {
             // A node whose clock is off must not become a leader either.
             leaving: self.is_leaving() || self.clock_offset().is_far_off() || disk_hangs,
             disk_hangs,
+            sync_ms: self.local().sync_time().as_millis() as u64,
             removal_notice: None,
             definitions_version: state.definitions_version(),
             settings_version: state.settings_version,

@@ -225,6 +225,9 @@ pub struct Heartbeat {
     /// Whether the sender's disk hangs, so that other nodes have to take over its shards.
     #[serde(default)]
     pub disk_hangs: bool,
+    /// How long a write of the sender's log takes at present, in milliseconds. 0 from older builds.
+    #[serde(default)]
+    pub sync_ms: u64,
     /// The message for the receiver's operator, set if the receiver is no longer a member.
     #[serde(default, rename = "you_are_gone")]
     pub removal_notice: Option<String>,

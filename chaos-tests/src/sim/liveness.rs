@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::replicator::Replicator;
 
 use super::world::World;
@@ -15,7 +16,7 @@ pub const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// Whether all members of all shards have applied the same log, and no membership change is in
 /// progress.
 pub fn is_level(world: &Arc<World>, members: &[u64]) -> bool {
-    (0..world.plan.shards).map(tallymesh_protocol::hash::ShardId).all(|shard| {
+    (0..world.plan.shards).map(ShardId).all(|shard| {
         let of = |id: &u64| {
             let running = world.node(*id)?.running()?;
             let status = running.replicas.get(&shard)?.raft.status();
@@ -26,6 +27,16 @@ pub fn is_level(world: &Arc<World>, members: &[u64]) -> bool {
         };
         let all: Option<Vec<_>> = members.iter().map(of).collect();
         all.is_some_and(|all| all.windows(2).all(|pair| pair[0] == pair[1]))
+    })
+}
+
+/// Whether every shard has a leader that has committed an entry of its own.
+pub fn has_leaders(world: &Arc<World>) -> bool {
+    let running: Vec<_> = world.all_nodes().iter().filter_map(|node| node.running()).collect();
+    (0..world.plan.shards).map(ShardId).all(|shard| {
+        let mut groups =
+            running.iter().filter_map(|it| Some(it.replicas.get(&shard)?.raft.group()));
+        groups.any(|group| group.leads && group.is_membership_committed)
     })
 }
 

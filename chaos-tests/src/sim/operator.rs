@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
-use tallymesh_cluster::detector::{LeaderStatus, SHORT_LOG_PAUSE};
+use tallymesh_cluster::detector::SHORT_LOG_PAUSE;
+use tallymesh_cluster::detector::campaigns::{LeaderStatus, Nodes};
 use tallymesh_protocol::command::encode_configure;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::runtime::scoped;
@@ -208,17 +209,12 @@ async fn guard(world: Arc<World>) {
                     .collect();
                 let order: Vec<u64> = group.voters.iter().copied().collect();
                 let sees = leader_status(&world, node.id, *shard, group.leader);
+                let sync_time = |id| world.node(id).map_or(Duration::ZERO, |it| it.last_sync());
+                let (me, now) = (node.id, world.now());
+                let known = Nodes { me, connected: &connected, sync_time: &sync_time, now };
                 let (is_due, lost_for) = {
                     let mut losses = running.losses.lock();
-                    let is_due = losses.should_campaign(
-                        *shard,
-                        &group,
-                        sees,
-                        node.id,
-                        &connected,
-                        &order,
-                        world.now(),
-                    );
+                    let is_due = losses.should_campaign(*shard, &group, sees, &order, known);
                     (is_due, losses.leaderless_for(*shard))
                 };
                 if !is_due {
@@ -231,14 +227,18 @@ async fn guard(world: Arc<World>) {
                 // The others must agree that the leader is gone.
                 let agrees = |other: &&u64| {
                     let running = world.node(**other).and_then(|other| other.running());
-                    let known = running.and_then(|running| {
+                    let known = running.as_ref().and_then(|running| {
                         running.replicas.get(shard).map(|replica| replica.raft.group())
                     });
-                    known.is_none_or(|group| {
+                    let is_lost = known.is_none_or(|group| {
                         !group.leads
                             && leader_status(&world, **other, *shard, group.leader)
                                 != LeaderStatus::Active
-                    })
+                    });
+                    if is_lost && let Some(voter) = running.and_then(|it| it.voter(*shard)) {
+                        voter.give_up_leader();
+                    }
+                    is_lost
                 };
                 let others = connected
                     .iter()

@@ -67,6 +67,9 @@ pub struct Plan {
     pub delay_us: (u64, u64),
     /// Duration of a sync in microseconds.
     pub sync_us: (u64, u64),
+    /// Every sync takes this much longer, in microseconds, from the start until all shards have a
+    /// leader after the last fault.
+    pub slower_us: u64,
     /// Duration of blocking work (a snapshot) in microseconds.
     pub blocking_us: (u64, u64),
     pub log_segment_bytes: u64,
@@ -138,6 +141,7 @@ impl Plan {
             doubled: if r.per_mille(400) { r.range(1, 60) } else { 0 },
             delay_us: (100, if r.per_mille(300) { 30_000 } else { 3_000 }),
             sync_us: (100, if r.per_mille(300) { 40_000 } else { 3_000 }),
+            slower_us: 0,
             blocking_us: (0, if r.per_mille(500) { 300_000 } else { 5_000 }),
             log_segment_bytes: r.range(2, 40) << 10,
             log_cache_bytes: if r.per_mille(500) { 0 } else { 1 << 20 },

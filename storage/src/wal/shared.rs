@@ -64,6 +64,8 @@ pub(super) struct Shared {
     /// When the writer began its current work, in microseconds of the monotonic clock plus one; 0
     /// while it is idle.
     at_work_since: AtomicU64,
+    /// How long the latest sync took, in microseconds.
+    last_sync_us: AtomicU64,
     /// See [`super::Wal::obstacle`].
     pub obstacle: Arc<CurrentObstacle>,
     /// See [`super::Wal::guard_with`].
@@ -153,6 +155,7 @@ impl Shared {
             state: Mutex::new(state),
             held_bytes: AtomicU64::new(0),
             at_work_since: AtomicU64::new(0),
+            last_sync_us: AtomicU64::new(0),
             obstacle: Arc::default(),
             guarded: OnceLock::new(),
             work: Condvar::new(),
@@ -306,6 +309,11 @@ impl Shared {
         stats.syncs += 1;
         stats.sync_time += took;
         stats.slowest_sync = stats.slowest_sync.max(took);
+        self.last_sync_us.store(took.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    pub fn last_sync(&self) -> Duration {
+        Duration::from_micros(self.last_sync_us.load(Ordering::Relaxed))
     }
 
     /// Updates the segment statistics. `needed` has the oldest segment of each group.

@@ -25,12 +25,12 @@ use tokio::time::Instant;
 use super::wait_reason::WaitReason;
 use super::{
     Bootstrap, BootstrapConfig, Effect, Input, Membership, Message, NodeDescriptor,
-    PersistentState, ROUND_TIMEOUT, To, store,
+    PROPOSAL_TIME_MAX, PersistentState, ROUND_TIMEOUT, To, store,
 };
 
 const TICK: Duration = Duration::from_millis(50);
-/// Timeout for one request to another node.
-const CALL_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time limit for asking another node for its report.
+const ASK_TIME_MAX: Duration = Duration::from_secs(1);
 const VERSION: u8 = 1;
 
 /// Decides, on a node that is already a member, whether other nodes may join. In production the
@@ -282,13 +282,15 @@ fn ask(
         }
     };
     let Some(node) = node.filter(|node| *node != peers.me().node) else { return Ok(()) };
+    let time =
+        if matches!(message, Message::Propose(_)) { PROPOSAL_TIME_MAX } else { ASK_TIME_MAX };
     let rpc = Rpc {
         kind: RpcKind::Bootstrap,
         shard: ShardId(0),
         lane: Lane::Normal,
         body: to_bytes(message)?,
     };
-    let answer = peers.call(node, rpc, Instant::now() + CALL_TIME_MAX);
+    let answer = peers.call(node, rpc, Instant::now() + time);
     calls.spawn(async move {
         let message: Message = from_bytes(&answer.await.ok()?).ok()?;
         Some(Input::Message { from: node, message })

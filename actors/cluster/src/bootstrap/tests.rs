@@ -481,6 +481,26 @@ fn single_initial_node_bootstraps_unless_a_cluster_contacts_it() {
 }
 
 #[test]
+fn cluster_is_founded_although_accepting_a_proposal_takes_seconds() {
+    const SAVING: Duration = Duration::from_secs(6);
+    let open = |at| Bootstrap::new(config(at, &["a0", "a1"]), PersistentState::default());
+    let (mut first, mut second) = (open(0), open(1));
+    let (ids, new_id) = ([&first, &second].map(|it| it.config.me.node), || "id".to_owned());
+    let sent =
+        |effect| if let Effect::Send { message, .. } = effect { Some(message) } else { None };
+    let mut answers = BTreeMap::new();
+    for now in (0..600).map(|tick| TICK * tick) {
+        let message = answers.remove(&now).unwrap_or_else(|| Message::Report(second.report()));
+        let effects = first.step(Input::Message { from: ids[1], message }, now, new_id);
+        for message in effects.into_iter().filter_map(sent).filter(|it| *it != Message::Ask) {
+            let effects = second.step(Input::Message { from: ids[0], message }, now, new_id);
+            answers.extend(effects.into_iter().filter_map(sent).map(|it| (now + SAVING, it)));
+        }
+    }
+    assert!(first.membership().is_some());
+}
+
+#[test]
 fn refused_node_retries_after_a_pause() {
     let asks =
         |effects: &[Effect]| effects.iter().any(|effect| matches!(effect, Effect::Join { .. }));

@@ -159,6 +159,12 @@ impl Leaders {
         })
     }
 
+    /// How long a write of this member's log took at its last heartbeat. Zero if there was none.
+    pub fn sync_time_of(&self, member: u64) -> Duration {
+        let known = self.0.read();
+        Duration::from_millis(known.heartbeats.get(&member).map_or(0, |(it, _)| it.sync_ms))
+    }
+
     /// Forgets a leader that has denied its leadership.
     pub fn forget(&self, shard: u16, member: u64) {
         let mut known = self.0.write();

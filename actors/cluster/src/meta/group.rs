@@ -14,8 +14,7 @@ use parking_lot::RwLock;
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::local::log_waits;
-use tallymesh_replica::raft::peers::FOLLOWER_LEASE;
-use tallymesh_replica::raft::peers::{ReplicaChannel, Voter};
+use tallymesh_replica::raft::peers::{FOLLOWER_LEASE, ReplicaChannel, Voter};
 use tallymesh_replica::raft::{
     Alone, AnyMachine, Blocking, DurableIndex, LogEnd, LogStore, Network, Peer, Raft, RaftReplica,
     StopReason, committed, config, lead_alone, recovery, send_now,

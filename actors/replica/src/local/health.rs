@@ -13,7 +13,7 @@ use crate::shard::Shard;
 
 /// A disk that takes longer than this for one write of the log is considered hanging. Its node
 /// gives up leadership, and writes that wait for the disk fail over within their own deadline.
-const DISK_TIME_MAX: Duration = Duration::from_secs(3);
+pub const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// With less free disk space than this, the age of unsaved events does not trigger a snapshot: the
 /// snapshot might take the space that the log needs, and the events are safe in the log.
@@ -35,6 +35,11 @@ impl LocalShards {
     /// How long the disk has been busy with its current write of the log.
     pub fn log_at_work_for(&self) -> Duration {
         self.inner.log.at_work_for(self.inner.options.clock.monotonic())
+    }
+
+    /// How long a write of the log takes at present, going by the latest sync and the current write.
+    pub fn sync_time(&self) -> Duration {
+        self.inner.log.last_sync().max(self.log_at_work_for())
     }
 
     /// Whether the disk hangs, so that this node should lead no shard.

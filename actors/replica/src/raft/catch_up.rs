@@ -157,10 +157,12 @@ impl Purger {
             self.log.mark_saved(target);
             let upto = self.purgeable(&mut lagging, purged.unwrap_or(0), target);
             // This is repeated until it has worked: openraft hears of a snapshot a little later.
+            let heard = self.raft.metrics().borrow().snapshot.map_or(0, |id| id.index);
             if self.raft.trigger().purge_log(upto).await.is_err() {
                 return;
             }
-            self.point.advance(upto);
+            // Appends must not fail for a purge that was ignored. It may never be repeated.
+            self.point.advance(upto.min(heard));
             let _ = tokio::time::timeout(CHECK_INTERVAL, self.snapshots.purge_due()).await;
         }
     }

@@ -45,6 +45,7 @@ pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
 pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, FOLLOWER_LEASE, Voter};
 
 use super::{Group, Peer, ShardRaft, ShardSnapshot, Snapshot, Vote};
+use crate::local::DISK_TIME_MAX;
 pub use message::VoterStatus;
 
 /// Time limit for an append. After that its memory is released.
@@ -52,6 +53,9 @@ pub(super) const APPEND_TIME_MAX: Duration = Duration::from_secs(15);
 /// Time limit for a heartbeat. A leader takes no writes unless a majority has answered lately, so a
 /// late answer is worth waiting for, although it delays the next heartbeat.
 const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(1);
+/// Time limit for the answer to a request for a vote. The voter may need two syncs: the one under
+/// way, and that of its vote.
+const VOTE_TIME_MAX: Duration = DISK_TIME_MAX.saturating_mul(2);
 /// Time limit for fetching and installing a snapshot while there is progress.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Time without progress after which a snapshot is announced again, because the receiver may hang
@@ -288,11 +292,11 @@ impl RaftNetworkV2<ShardRaft> for PeerNetwork {
     async fn vote(
         &mut self,
         rpc: VoteRequest<ShardRaft>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<ShardRaft>, CallError> {
         let body = message::encode_vote(&rpc).map_err(codec_error)?;
         let answer = self
-            .call(RpcKind::Vote, Lane::Urgent, body, option.hard_ttl())
+            .call(RpcKind::Vote, Lane::Urgent, body, VOTE_TIME_MAX)
             .await
             .map_err(|e| call_error(&e))?;
         let answer = message::decode_vote_answer(&answer).map_err(codec_error)?;

@@ -22,6 +22,7 @@ use openraft::{
 use parking_lot::Mutex;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::fail_point;
+use tokio::time::Instant;
 
 use super::alone::Alone;
 use super::catch_up::{CatchUpLimits, Purger, Purging};
@@ -36,26 +37,22 @@ use super::{
     SharedState, StateMachine, StopReason, Vote,
 };
 use crate::replicator::{Committed, Done, ReplicaStatus, Replicator, ReplicatorError};
-use read_barriers::ReadBarriers;
+use read_barriers::{CommitTime, ReadBarriers};
 use responder::Callback;
 pub use transfer::Transfer;
 use transfer::Transfers;
 
 /// Interval of heartbeats to followers, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
-/// Time limit for the answer to a request for a vote, in milliseconds.
-const VOTE_TIME_MAX_MS: u64 = 1_000;
+/// openraft warns of a request for a vote that is not answered in this time, in milliseconds. It
+/// still takes a later answer.
+const VOTE_WARNING_MS: u64 = 1_000;
 /// A leader refuses writes if no majority has answered a message that it sent within this time, in
 /// milliseconds. On slow disks an answer takes several syncs, so this is as long as an append may
 /// take. openraft's followers would refuse to vote for just as long; ours do not (`peers::voter`).
 const LEADER_LEASE_MS: u64 = APPEND_TIME_MAX.as_millis() as u64;
 /// Maximum number of entries in one replication message. The log store limits their size in bytes.
 const PAYLOAD_ENTRIES_MAX: u64 = 64;
-/// Time for a majority to confirm the leader before a read: a heartbeat that is under way, and the
-/// next one.
-const READ_CONFIRMATION_WAIT: Duration = Duration::from_millis(2 * HEARTBEAT_MS);
-/// Time limit for a single replica to become the leader after it is opened.
-const LEADER_WAIT: Duration = Duration::from_secs(30);
 
 /// The configuration that all groups share. `kept` entries remain in the log after a snapshot.
 pub fn config(name: &str, kept: u64) -> openraft::Config {
@@ -63,7 +60,7 @@ pub fn config(name: &str, kept: u64) -> openraft::Config {
         cluster_name: name.to_owned(),
         heartbeat_interval: HEARTBEAT_MS,
         // Without elections of its own, openraft has only these uses for the two time-outs.
-        election_timeout_min: VOTE_TIME_MAX_MS,
+        election_timeout_min: VOTE_WARNING_MS,
         election_timeout_max: LEADER_LEASE_MS,
         max_payload_entries: PAYLOAD_ENTRIES_MAX,
         // openraft takes no snapshots by itself. They are scheduled across all shards, by how much
@@ -118,6 +115,7 @@ pub struct RaftReplica {
     snapshots: Arc<Snapshots>,
     stop: StopReason,
     barriers: ReadBarriers,
+    commit_time: CommitTime,
     /// Last index of the log when the replica was opened. All entries acknowledged before then are
     /// at or below this index.
     recovered_index: u64,
@@ -210,6 +208,7 @@ impl RaftReplica {
             snapshots,
             stop,
             barriers,
+            commit_time: CommitTime::default(),
             recovered_index,
             end,
             vote_threshold,
@@ -320,10 +319,11 @@ impl RaftReplica {
     /// metrics may still show less, because openraft publishes them after it answers proposals.
     pub fn read_index(&self) -> BoxFuture<'static, Result<u64, ReplicatorError>> {
         let (raft, stop) = (self.raft.clone(), self.stop.clone());
+        let commit_time = self.commit_time.clone();
         let round = move || {
             async move {
                 let option = LinearizerOption::from(ReadPolicy::ReadIndex)
-                    .with_wait_timeout(READ_CONFIRMATION_WAIT);
+                    .with_wait_timeout(commit_time.confirmation_wait());
                 match raft.get_read_linearizer(option).await {
                     Ok(read) => {
                         let index = read.read_log_id().log_id().index;
@@ -366,19 +366,26 @@ impl RaftReplica {
 }
 
 /// Makes a node without peers the leader of its group, which is created if it is new, and waits
-/// until it has applied its whole log.
+/// until it has applied its whole log. Only its own disk can hold it up, and nothing would be gained
+/// by giving up on that, so there is no time limit.
 ///
 /// # Errors
-/// Why the replica stopped.
+/// Why the replica stopped, or that the group has other voters.
 pub async fn lead_alone(raft: &Raft, node: u64, stop: &StopReason) -> Result<(), ReplicatorError> {
     if raft.is_initialized().await.map_err(|e| fatal(stop, &e))? {
+        let is_alone = raft.with_raft_state(move |state| {
+            state.membership_state.effective().voter_ids().eq([node])
+        });
+        if !is_alone.await.map_err(|e| fatal(stop, &e))? {
+            return Err(fatal(stop, &"its group has other voters, but this node has no peers"));
+        }
         raft.trigger().elect(false).await.map_err(|e| fatal(stop, &e))?;
     } else {
         let founded = raft.initialize(BTreeMap::from([(node, Peer::default())])).await;
         founded.map_err(|e| fatal(stop, &e))?;
     }
     let leads = |m: &Metrics| m.state == ServerState::Leader && m.current_leader == Some(node);
-    let led = raft.wait(Some(LEADER_WAIT)).metrics(leads, "leads alone").await;
+    let led = raft.wait(None).metrics(leads, "leads alone").await;
     let last = led.map_err(|e| fatal(stop, &e))?.last_log_index;
     let applied = raft.wait(None).applied_index_at_least(last, "applies its log").await;
     applied.map(drop).map_err(|e| fatal(stop, &e))
@@ -418,8 +425,12 @@ impl Replicator for RaftReplica {
         let Some(_open) = self.transfers.keep_log_open() else {
             return done(Err(ReplicatorError::NotLeader { leader: None }));
         };
-        let stop = self.stop.clone();
+        let (stop, commit_time, began) =
+            (self.stop.clone(), self.commit_time.clone(), Instant::now());
         let responder = Callback::new(move |written| {
+            if matches!(written, Some(Ok(_))) {
+                commit_time.record(began.elapsed());
+            }
             done(written.map_or_else(|| Err(stop.error_for_callers(ENDED)), committed));
         });
         // Sending does not wait, so entries are logged in the order of the calls.

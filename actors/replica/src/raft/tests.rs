@@ -1,5 +1,7 @@
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -14,6 +16,7 @@ use tallymesh_storage::wal::{Wal, WalOptions, WalThread};
 
 use super::log::codec;
 use super::*;
+use crate::replicator::Replicator;
 
 const SHARD: ShardId = ShardId(2);
 
@@ -194,12 +197,7 @@ async fn snapshot_restores_the_applied_index_and_the_membership() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
     let (durable, _covered) = DurableIndex::new(None);
     let state = open_state(disk.clone(), Path::new("/state"), durable, Blocking::Inline);
-    let members = openraft::testing::membership_ent::<ShardRaft>(
-        1,
-        1,
-        1,
-        vec![std::collections::BTreeSet::from([1])],
-    );
+    let members = openraft::testing::membership_ent::<ShardRaft>(1, 1, 1, vec![[1].into()]);
     apply(&state, [blank_ent::<ShardRaft>(1, 1, 0), members]);
     let built = state.build_snapshot().await.expect("built");
     apply(&state, [blank_ent::<ShardRaft>(2, 1, 2)]);
@@ -245,4 +243,45 @@ async fn restarted_leader_remembers_its_vote_but_not_its_leadership() {
     let led = Vote::new_committed(4, 1);
     open().save_vote(&led).await.expect("saved");
     assert_eq!(open().read_vote().await.expect("read"), Some(Vote::new(4, 1)));
+}
+
+/// Opens a shard's replica on this log, with a state that has applied nothing.
+fn replica_on(wal: &Wal) -> OpenReplica {
+    let ((durable, covered), stop) = (DurableIndex::new(None), StopReason::new(SHARD));
+    let log = LogStore::open(wal.clone(), SHARD, covered, stop.clone()).expect("store");
+    let disk = Arc::new(SimDisk::new());
+    let state = open_stoppable(disk, Path::new("/state"), durable, Blocking::Inline, stop.clone());
+    OpenReplica { node: 1, shard: SHARD, log, state, stop }
+}
+
+fn log_on(disk: Arc<dyn Disk>) -> (Wal, WalThread) {
+    let clock = Arc::new(SystemClock::new());
+    let opened = Wal::open(disk, clock, Path::new("/log"), WalOptions::default()).expect("log");
+    (opened.wal, WalThread::spawn(opened.writer).expect("thread"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_without_peers_opens_after_its_disk_has_hung_for_minutes() {
+    let disk = Arc::new(SimDisk::new());
+    let (wal, _thread) = log_on(disk.clone());
+    RaftReplica::open(replica_on(&wal)).await.expect("founded").shutdown().await;
+    disk.hang();
+    let mut opening = RaftReplica::open(replica_on(&wal));
+    let is_waiting = tokio::time::timeout(Duration::from_mins(5), &mut opening).await.is_err();
+    disk.go_on();
+    assert!(is_waiting);
+    let replica = opening.await.expect("opened");
+    assert!(replica.leadership().leads);
+    replica.shutdown().await;
+}
+
+#[tokio::test]
+async fn replica_with_other_voters_does_not_open_without_peers() {
+    let (wal, _thread) = log_on(Arc::new(SimDisk::new()));
+    let member = RaftReplica::join(replica_on(&wal), Alone).await.expect("opened");
+    let voters = BTreeMap::from([1, 2, 3].map(|voter| (voter, Peer::default())));
+    member.raft().initialize(voters).await.expect("founded");
+    member.shutdown().await;
+    let refused = RaftReplica::open(replica_on(&wal)).await.err().expect("refused").to_string();
+    assert!(refused.contains("other voters"), "{refused}");
 }

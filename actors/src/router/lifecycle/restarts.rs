@@ -36,7 +36,7 @@ impl ShardRouter {
             return;
         }
         if local.log().obstacle().is_some() {
-            // Opening a replica writes to the log, and a replica that times out stays stopped.
+            // Opening a replica writes to the log, and would wait for it with the lock held.
             return;
         }
         let is_due = |stop: &&StopReason| stop.may_restart() && stop.is_due();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use tallymesh_cluster::detector::FailureDetector;
+use tallymesh_cluster::detector::campaigns::FailureDetector;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::peers::{Behind, PeerNetworks, ReplicaServer, Voter};
 use tallymesh_replica::raft::runtime::scoped;
@@ -53,6 +53,7 @@ pub struct Node {
     pub clock: SimClock,
     /// Additional latency of a sync, in microseconds.
     pub slower_us: AtomicU64,
+    last_sync: Mutex<Duration>,
     /// While this is set, no sync completes.
     pub hangs: watch::Sender<bool>,
     boots: AtomicU64,
@@ -111,11 +112,17 @@ impl Node {
             id,
             disk: SimDisk::new(),
             clock,
-            slower_us: AtomicU64::new(0),
+            slower_us: AtomicU64::new(world.plan.slower_us),
+            last_sync: Mutex::default(),
             hangs: watch::Sender::new(false),
             boots: AtomicU64::new(0),
             running: Mutex::new(None),
         })
+    }
+
+    /// How long the latest sync takes. The log cannot tell, because that time passes outside it.
+    pub fn last_sync(&self) -> Duration {
+        *self.last_sync.lock()
     }
 
     /// Returns how many times the node has been started.
@@ -265,9 +272,9 @@ async fn drive(mut writer: WalWriter, work: Arc<Notify>, node: Arc<Node>, world:
             () = work.notified() => loop {
                 let (from, to) = world.plan.sync_us;
                 let usual = world.random(node.id, |random| random.micros(from, to));
-                tokio::time::sleep(
-                    usual + Duration::from_micros(node.slower_us.load(Ordering::Relaxed))
-                ).await;
+                let time = usual + Duration::from_micros(node.slower_us.load(Ordering::Relaxed));
+                *node.last_sync.lock() = time;
+                tokio::time::sleep(time).await;
                 // The sender lives as long as this task, so this cannot fail.
                 let _ = node.hangs.subscribe().wait_for(|hangs| !hangs).await;
                 if writer.step() == 0 {

@@ -295,8 +295,8 @@ impl RaftLogStorage<ShardRaft> for LogStore {
     }
 
     /// Deletes entries, but first waits until a durable snapshot covers them. Otherwise a crash
-    /// could lose both the entries and the snapshot. openraft waits for the snapshot too, but only
-    /// we know when it is durable.
+    /// could lose both the entries and the snapshot. openraft waits for the snapshot too, but the
+    /// safety of the log should not rest on the order of its commands.
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let mut durable = self.durable.clone();
         durable.reaches(log_id.index, &self.stop).await.map_err(|e| self.failed(e))?;

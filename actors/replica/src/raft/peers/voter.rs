@@ -26,6 +26,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::InstantOf;
 use parking_lot::Mutex;
 use tallymesh_peer::{Lane, Rpc, RpcKind};
 use tallymesh_protocol::hash::ShardId;
@@ -127,6 +129,8 @@ struct Inner {
     leader_commit: Arc<AtomicU64>,
     /// When this replica began to refuse votes.
     refusing: Mutex<Option<Instant>>,
+    /// See [`Voter::give_up_leader`].
+    gave_up_at: Mutex<Option<InstantOf<ShardRaft>>>,
 }
 
 impl Voter {
@@ -149,6 +153,7 @@ impl Voter {
             is_confirmed,
             leader_commit,
             refusing,
+            gave_up_at: Mutex::default(),
         }))
     }
 
@@ -170,9 +175,9 @@ impl Voter {
         if !is_confirmed {
             let (mine, reports) = (self.status(), self.ask_others(None).await);
             let above = reports.may_campaign(&mine, waited)?;
-            if above > mine.term {
-                // openraft starts the election in the term after the newest one that it knows.
-                record_vote(&self.0.raft, vote_for(above, None)).await;
+            // openraft starts the election in the term after the newest one that it knows.
+            if above > mine.term && !record_vote(&self.0.raft, vote_for(above, None)).await {
+                return Err(ElectionRefusal::StaleTerm);
             }
         }
         // An error means that the group has ended.
@@ -211,6 +216,12 @@ impl Voter {
         Some(VoteResponse::new(vote_for(newest.term, newest.voted_for), last, false))
     }
 
+    /// Ends [`FOLLOWER_LEASE`] until the leader is heard from again. A voter that has told a
+    /// candidate that the leader is lost would otherwise refuse it, and waste a whole election.
+    pub fn give_up_leader(&self) {
+        *self.0.gave_up_at.lock() = Some(ShardRaft::now());
+    }
+
     /// Lets a request get past openraft's lease, unless [`FOLLOWER_LEASE`] holds. So a leader votes
     /// for a successor even while a majority follows it. Members only campaign when they were asked
     /// to or a majority has lost the leader, and their term would depose it anyway. No read relies
@@ -223,6 +234,7 @@ impl Voter {
             self.0.raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified()));
         let Ok((vote, heard_at)) = state.await else { return request };
         let follows = vote.leader_id.voted_for != self.0.me
+            && heard_at > *self.0.gave_up_at.lock()
             && heard_at.is_some_and(|at| at.elapsed() < FOLLOWER_LEASE);
         VoteRequest { leadership_transfer_from: (!follows).then_some(vote), ..request }
     }

@@ -2,12 +2,38 @@
 //! that arrived before it started.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 
+use super::HEARTBEAT_MS;
+use crate::raft::peers::APPEND_TIME_MAX;
 use crate::replicator::ReplicatorError;
+
+/// Time for a majority to confirm the leader before a read, if its disks are quick: a heartbeat that
+/// is under way, and the next one.
+const CONFIRMATION_WAIT_MIN: Duration = Duration::from_millis(2 * HEARTBEAT_MS);
+
+/// How long the leader's latest proposal took to be committed. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct CommitTime(Arc<AtomicU64>);
+
+impl CommitTime {
+    pub fn record(&self, time: Duration) {
+        self.0.store(time.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Time for a majority to confirm the leader. Replicas answer no heartbeat while they sync, so
+    /// that may take as long as the proposal under way and the next one. A fixed long wait would
+    /// hold up the readers of a leader that is cut off.
+    pub fn confirmation_wait(&self) -> Duration {
+        let commit = Duration::from_millis(self.0.load(Ordering::Relaxed));
+        APPEND_TIME_MAX.min(CONFIRMATION_WAIT_MIN + 2 * commit)
+    }
+}
 
 type Barrier = Shared<BoxFuture<'static, Result<u64, ReplicatorError>>>;
 
@@ -44,8 +70,6 @@ impl ReadBarriers {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use tokio::sync::Semaphore;
 
     use super::*;

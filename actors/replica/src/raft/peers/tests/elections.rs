@@ -1,6 +1,9 @@
 //! Who may vote and campaign, and when.
 
+use openraft::testing::blank_ent;
+
 use super::*;
+use crate::raft::LogId;
 
 /// The request is an ordinary one, as the builds with openraft 0.9 send it too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,6 +59,48 @@ async fn after_the_lease_of_its_followers_a_leader_still_takes_writes_and_they_v
     for node in &nodes {
         node.end().await;
     }
+}
+
+/// Whether a replica votes for member 8 in term 6.
+async fn grants(server: &ReplicaServer, last: Option<LogId>) -> bool {
+    let request = message::encode_vote(&VoteRequest::new(Vote::new(6, 8), last));
+    let answer = asked(server, RpcKind::Vote, request.expect("encodes")).await.expect("answers");
+    message::decode_vote_answer(&answer).expect("an answer").vote_granted
+}
+
+/// Sends a replica the first entry of term 5, as member 7 does when it leads.
+async fn follow(node: &Node) {
+    let (vote, entries) = (Vote::new_committed(5, 7), vec![blank_ent::<ShardRaft>(5, 7, 0)]);
+    let append = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+    assert!(node.replica.raft().append_entries(append).await.expect("runs").is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_that_has_given_up_its_leader_votes_at_once_unless_it_hears_from_it_again() {
+    let node = Node::start(9).await;
+    let server = ReplicaServer::new(node.replica.voter(Arc::new(node.peers.clone())));
+    let last = Some(codec::log_id(5, 0));
+    server.voter().give_up_leader();
+    let began = Instant::now();
+    follow(&node).await;
+    if grants(&server, last).await {
+        assert!(began.elapsed() >= FOLLOWER_LEASE, "only a stalled machine gets here");
+    }
+    server.voter().give_up_leader();
+    assert!(grants(&server, last).await);
+    node.end().await;
+}
+
+/// The vote that releases the lease is recorded without a look at the target's log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_lease_does_not_elect_a_target_with_a_shorter_log() {
+    let node = Node::start(9).await;
+    let server = ReplicaServer::new(node.replica.voter(Arc::new(node.peers.clone())));
+    follow(&node).await;
+    assert!(node.replica.release_lease(5, 8).await);
+    assert!(!grants(&server, Some(codec::log_id(4, 0))).await);
+    assert!(grants(&server, Some(codec::log_id(5, 0))).await);
+    node.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
