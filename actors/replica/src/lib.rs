@@ -18,8 +18,15 @@ pub mod replicator;
 pub mod shard;
 pub mod status;
 
+use std::time::Duration;
+
 pub use append::{AppendError, AppendOutcome, SentPart};
 pub use local::log_writer::LogWriter;
 pub use local::{ClusterContext, LocalOptions, LocalShards, ReplicaContext};
 pub use log_space::{LogSpaceLimiter, LogSpacePermit};
 pub use status::{ReplicaReport, ShardStatus};
+
+/// A disk that takes longer than this for one write of the log is considered hanging. Its node
+/// gives up leadership, and writes that wait for the disk fail over within their own deadline.
+/// Elections wait for all disks that are quicker.
+pub const DISK_TIME_MAX: Duration = Duration::from_secs(3);

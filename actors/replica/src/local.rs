@@ -38,7 +38,7 @@ use tokio::sync::Semaphore;
 
 pub use actors::SHARDS;
 pub use cluster_context::ClusterContext;
-pub use health::{DISK_TIME_MAX, SAVE_FREE_BYTES_MIN, disk_hangs_for, log_waits};
+pub use health::{SAVE_FREE_BYTES_MIN, disk_hangs_for, log_waits};
 pub use history::{HistoryReader, HistoryStatus, OtherCopies, Unread, lacks_file, loaded};
 pub use lifecycle::rebuild::Rebuild;
 pub use lifecycle::salvage::{SalvagedLog, SalvagedShard};

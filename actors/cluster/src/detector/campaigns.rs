@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tallymesh_peer::stall_clock::StallAwareClock;
 use tallymesh_protocol::hash::ShardId;
-use tallymesh_replica::local::DISK_TIME_MAX;
+use tallymesh_replica::DISK_TIME_MAX;
 use tallymesh_replica::raft::Group;
 
 use super::CHECK_INTERVAL;

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tallymesh_peer::names;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_replica::raft::Peer;
@@ -63,14 +64,11 @@ async fn discard_given_up(cluster: &Cluster) {
     }
 }
 
-/// Opens all replicas that are placed here.
+/// Opens all replicas that are placed here. They open side by side, because each waits for syncs.
 pub async fn open_missing(cluster: &Cluster, state: &MetaState) {
-    let mine: Vec<u16> = state.shards_of(cluster.inner.me).collect();
-    for shard in mine {
-        if cluster.replica(ShardId(shard)).is_none() {
-            cluster.open_replica(ShardId(shard)).await;
-        }
-    }
+    let mine = state.shards_of(cluster.inner.me).map(ShardId);
+    let missing: Vec<ShardId> = mine.filter(|shard| cluster.replica(*shard).is_none()).collect();
+    join_all(missing.into_iter().map(|shard| cluster.open_replica(shard))).await;
 }
 
 /// Opens replicas that are placed elsewhere, but that their groups still need.
@@ -113,6 +111,7 @@ async fn close_failed(cluster: &Cluster, reopened: &mut BTreeMap<ShardId, Durati
 /// placement may be initialised. Any other group already exists on other nodes, so an empty replica
 /// waits for its leader.
 async fn initialize_groups(cluster: &Cluster, state: &MetaState, waited: Duration) {
+    let mut initializing = Vec::new();
     for (shard, placement) in
         state.placement.iter().enumerate().filter(|(_, placement)| placement.generation == 0)
     {
@@ -137,10 +136,13 @@ async fn initialize_groups(cluster: &Cluster, state: &MetaState, waited: Duratio
             )
         };
         let members: BTreeMap<u64, Peer> = placement.replicas.iter().map(peer).collect();
-        if let Err(error) = replica.initialize(members).await {
-            tracing::error!(shard, %error, "could not initialize the Raft group of a shard");
-        }
+        initializing.push(async move {
+            if let Err(error) = replica.initialize(members).await {
+                tracing::error!(shard, %error, "could not initialize the Raft group of a shard");
+            }
+        });
     }
+    join_all(initializing).await;
 }
 
 async fn close_removed(cluster: &Cluster, state: &MetaState) {

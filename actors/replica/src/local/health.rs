@@ -9,11 +9,8 @@ use tallymesh_storage::wal::{Wal, WalStats};
 use tallymesh_storage::{Obstacle, StorageError};
 
 use super::LocalShards;
+use crate::DISK_TIME_MAX;
 use crate::shard::Shard;
-
-/// A disk that takes longer than this for one write of the log is considered hanging. Its node
-/// gives up leadership, and writes that wait for the disk fail over within their own deadline.
-pub const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// With less free disk space than this, the age of unsaved events does not trigger a snapshot: the
 /// snapshot might take the space that the log needs, and the events are safe in the log.

@@ -45,7 +45,7 @@ pub use server::{NoFetch, NotFetched, ReplicaServer, SnapshotFetch, no_replica};
 pub use voter::{ELECTION_WAIT_MAX, ElectionRefusal, FOLLOWER_LEASE, Voter};
 
 use super::{Group, Peer, ShardRaft, ShardSnapshot, Snapshot, Vote};
-use crate::local::DISK_TIME_MAX;
+use crate::DISK_TIME_MAX;
 pub use message::VoterStatus;
 
 /// Time limit for an append. After that its memory is released.
