@@ -66,7 +66,7 @@ async fn answers_are_as_the_document_says() {
     // The test creates keys, but other requests must still work without one.
     let node = TestNode::start_with(|c| c.auth.open = true).await;
     let contract = Contract::of(&node).await;
-    let bad = json!([{"event": "page_view", "value": 1}, {"source": "web"}, 7]);
+    let bad = json!([{"event": "page_view", "value": 1, "plan": "pro"}, {"source": "web"}, 7]);
     let several =
         json!({"queries": [{"metric": "page_view", "range": "1h"}, {"metric": "page_view"}, 7]});
     let all = "agg=count,sum,users,p95&step=5m&group_by=source,event&compare=day&fill=null&limit=3";
