@@ -17,7 +17,6 @@ pub mod history;
 mod journeys;
 pub mod keys;
 mod late;
-pub mod lost;
 mod own_retention;
 pub mod pinned;
 mod query;

@@ -26,11 +26,11 @@ use tokio::time::Instant;
 use crate::Cluster;
 use crate::bootstrap::driver::JoinGate;
 use crate::bootstrap::{NodeDescriptor, ROUND_TIMEOUT};
-use crate::cluster_context::NO_SUCH_FILE;
 use crate::detector::transfer::{TRANSFER_TIMEOUT, VOTERS_WITHOUT_RELEASE_MAX};
 use crate::messages::{self, Ask, GroupLeadership, Heartbeat, Proposed};
 use crate::meta::group::META;
 use crate::meta::{MetaCommand, REPLACED};
+use crate::replicas::context::NO_SUCH_FILE;
 use crate::services::dead_letters::LetterPage;
 
 /// A joining node gets an answer within this time, even if this node does not know the decision

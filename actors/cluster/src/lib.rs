@@ -10,7 +10,6 @@
 mod admin;
 pub mod bootstrap;
 pub mod clocks;
-mod cluster_context;
 pub mod detector;
 pub mod gossip;
 mod handler;

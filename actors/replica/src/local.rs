@@ -16,7 +16,6 @@ mod maintenance;
 mod open;
 mod problems;
 pub mod read;
-mod replay;
 pub mod replicas;
 mod time;
 

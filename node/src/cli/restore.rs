@@ -12,12 +12,12 @@ use tallymesh_protocol::time::rfc3339;
 
 use super::backup::{KeyArgs, WhichArgs, open};
 use crate::backup::erasures::repeat::people;
+use crate::backup::make::writer;
 use crate::backup::restore::{
     Choices, Forecast, Forgotten, RestoredKeys, check, forecast, restore,
 };
 use crate::backup::seal::Seal;
 use crate::backup::vault::Vault;
-use crate::backup::writer;
 use crate::boot::{Machine, configured};
 use crate::config::Sources;
 use crate::config::units::Period;

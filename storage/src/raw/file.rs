@@ -1,6 +1,9 @@
 //! Reads a file of raw events that a snapshot wrote, and remembers if it turned out to be damaged.
 //! Such a file can be put back while the shard runs.
 
+pub(super) mod format;
+pub(super) mod reassembly;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,9 +12,9 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
+use self::format::{FileBuilder, RawFileRef, Stretch, directory};
+use self::reassembly::NeededRaw;
 use super::part::RawPart;
-use super::reassembly::NeededRaw;
 use super::{OVERDUE_MS, RawStore};
 use crate::StorageError;
 use crate::disk::load_pages;

@@ -16,7 +16,7 @@ use tallymesh_protocol::query::events::{EventMatcher, ShardEventsQuery, TextsRea
 use tallymesh_protocol::replay::deleted::Numbers;
 
 use super::file::RawFile;
-use super::file_format::Stretch;
+use super::file::format::Stretch;
 use super::leaving::parts_of;
 use super::own_retention::OwnRaw;
 use super::part::RawPart;

@@ -11,7 +11,7 @@ use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::retention::{FOREVER, OwnRetention};
 use tallymesh_protocol::time::HOUR_MS;
 
-use super::file_format::RawFileRef;
+use super::file::format::RawFileRef;
 use super::{OVERDUE_MS, RawStore};
 pub use earlier::ExpiredEarlier;
 

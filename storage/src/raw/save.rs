@@ -10,7 +10,7 @@ use tallymesh_protocol::replay::deleted::Numbers;
 use tallymesh_protocol::retention::OwnRetention;
 
 use super::file::RawFile;
-use super::file_format::{FileBuilder, RawFileRef};
+use super::file::format::{FileBuilder, RawFileRef};
 use super::own_retention::{ExpiredEarlier, OwnRaw};
 use super::part::RawPart;
 use super::pool::Trim;

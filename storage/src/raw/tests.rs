@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 
 use super::file::RawFile;
-use super::file_format::{FileBuilder, RawFileRef, Stretch, directory};
+use super::file::format::{FileBuilder, RawFileRef, Stretch, directory};
 use super::part::RawPart;
 use super::save::joined;
 use super::{NeededRaw, RawStore};

@@ -3,6 +3,8 @@
 //! nothing in memory uses any more are then removed, and their ids are reused. So a cardinality
 //! budget limits the keys in memory, not all keys that were ever seen.
 
+pub mod lost;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

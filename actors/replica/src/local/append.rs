@@ -1,6 +1,8 @@
 //! Appends to the shards that this node leads. Space for all parts is reserved first. Then each
 //! part goes to its shard's queue, and the caller waits until it is durable or the deadline passes.
 
+mod replay;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -23,7 +23,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::cluster::lost_files::repair_file;
-use crate::backup::hold;
+use crate::backup::make::hold;
 use crate::caller::Caller;
 use crate::lake::repair::{GiveUp, RepairOutcome, RepairRequest};
 use crate::metrics::{Exposition, Kind};

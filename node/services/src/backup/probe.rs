@@ -15,10 +15,11 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
+use super::Backups;
+use super::make::keep;
 use super::place::Place;
 use super::record::Record;
 use super::vault::{Vault, id_of};
-use super::{Backups, keep};
 use crate::config::backup::as_path;
 
 /// Initial and maximum pause after a failure. The pause doubles each time.

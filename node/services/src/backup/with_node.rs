@@ -16,12 +16,12 @@ use tallymesh_protocol::time::{DAY_MS, Grain};
 use tallymesh_storage::shard::ShardState;
 use tempfile::TempDir;
 
+use super::make::rounds::Rounds;
+use super::make::writer::Progress;
 use super::manifest::Piece;
 use super::place::Place;
 use super::record::{self, Made, Record};
-use super::rounds::Rounds;
 use super::vault::Vault;
-use super::writer::Progress;
 use super::{Backups, Order};
 use crate::config::Config;
 use crate::config::units::{ByteSize, Period};

@@ -7,10 +7,10 @@ use std::task::Poll;
 
 use reqwest::Method;
 use serde_json::json;
+use tallymesh_node::backup::make::writer::Progress;
 use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::restore::{self, Choices};
 use tallymesh_node::backup::vault::{Vault, list};
-use tallymesh_node::backup::writer::Progress;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::replay::order;
 use tallymesh_node_services::documents::doubts;

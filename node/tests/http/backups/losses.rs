@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde_json::json;
+use tallymesh_node::backup::make::writer::Progress;
 use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::restore::{Choices, check, forecast, restore};
 use tallymesh_node::backup::vault::{Vault, list};
-use tallymesh_node::backup::writer::Progress;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::RetentionException;
 use tallymesh_node::config::units::{Keep, Period};

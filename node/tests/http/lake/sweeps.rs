@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tallymesh_node::backup::make::writer::{BackupWriter, Progress, take_all};
 use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::vault::Vault;
-use tallymesh_node::backup::writer::{BackupWriter, Progress, take_all};
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::units::{ByteSize, Keep, Share};
 use tallymesh_protocol::hash::ShardId;

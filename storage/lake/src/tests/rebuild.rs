@@ -1,6 +1,6 @@
 //! Lost files of hours and days are rebuilt from the next finer grain.
 
-use tallymesh_storage::shard::lost::{Rebuilding, Remains};
+use tallymesh_storage::shard::history::lost::{Rebuilding, Remains};
 
 use super::*;
 use crate::windows::rebuild::{Rebuilt, Replacing};

@@ -1,13 +1,13 @@
 //! Writes the files that replace lost ones, from the windows that
-//! [`tallymesh_storage::shard::lost`] has found.
+//! [`tallymesh_storage::shard::history::lost`] has found.
 
 use parquet::errors::ParquetError;
 use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::HistoryFile;
 use tallymesh_protocol::key::{KeyView, MetricKind};
+use tallymesh_storage::shard::history::lost::FoundWindows;
 use tallymesh_storage::shard::keys::names::DimensionNames;
-use tallymesh_storage::shard::lost::FoundWindows;
 use tallymesh_storage::windows::{FileKeys, WindowRow, order_of};
 
 use crate::Packing;

@@ -13,7 +13,7 @@ use tallymesh_protocol::time::HOUR_MS;
 use super::PinnedRaw;
 use crate::checksum;
 use crate::raw::RawEvent;
-use crate::raw::file_format::RawFileRef;
+use crate::raw::file::format::RawFileRef;
 use crate::raw::part::RawPart;
 use crate::windows::ScanStopped;
 

@@ -20,7 +20,7 @@ use tallymesh_protocol::history::{ENTRY_FILES_BYTES_MAX, HistoryFile, Move};
 use tallymesh_protocol::log_format::FORMAT_REPAIR;
 use tallymesh_protocol::time::Grain;
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::lost::{Missing, Rebuilding, Remains};
+use tallymesh_storage::shard::history::lost::{Missing, Rebuilding, Remains};
 use tallymesh_storage::windows::KeptFile;
 use tokio::time::{Instant, sleep};
 

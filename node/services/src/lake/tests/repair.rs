@@ -17,7 +17,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::history::{HistoryEntry, Move};
 use tallymesh_protocol::time::{DAY_MS, Grain, HOUR_MS};
 use tallymesh_storage::shard::ShardState;
-use tallymesh_storage::shard::lost::Rebuilding;
+use tallymesh_storage::shard::history::lost::Rebuilding;
 use tallymesh_storage::windows::KeptFile;
 
 use super::erasure::{erase_one, erase_second};

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 use tallymesh_node::config::units::ByteSize;
 
-use super::{DAY_MS, lose, send};
+use super::people::lose;
+use super::{DAY_MS, send};
 use crate::http::harness::{TestNode, answer, in_time, pause};
 
 /// Sends twenty events of each of two people, with names that spread over the shards.

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
 use serde_json::{Value, json};
+use tallymesh_node::backup::make::rounds::Rounds;
+use tallymesh_node::backup::make::writer::{BackupWriter, Progress};
 use tallymesh_node::backup::manifest::Manifest;
 use tallymesh_node::backup::place::Place;
 use tallymesh_node::backup::record;
 use tallymesh_node::backup::restore::check;
-use tallymesh_node::backup::rounds::Rounds;
 use tallymesh_node::backup::vault::{Vault, list};
-use tallymesh_node::backup::writer::{BackupWriter, Progress};
 use tallymesh_node::boot::Machine;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::DAY_MS;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tallymesh_cluster::meta::MetaCommand;
+use tallymesh_node::backup::make::rounds::Rounds;
 use tallymesh_node::backup::record;
-use tallymesh_node::backup::rounds::Rounds;
 use tallymesh_node::boot::Machine;
 use tallymesh_node::config::Config;
 use tallymesh_node::config::units::{ByteSize, Keep, Period, Share};

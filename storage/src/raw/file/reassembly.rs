@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::file_format::{FileBuilder, RawFileRef, directory};
+use super::format::{FileBuilder, RawFileRef, directory};
 use crate::disk::aligned_copy;
 use crate::files::FileRef;
 
@@ -15,7 +15,7 @@ use crate::files::FileRef;
 pub struct NeededRaw {
     pub file: FileRef,
     /// Its events, without those that have moved to history.
-    pub(super) numbers: Range<u64>,
+    pub(in crate::raw) numbers: Range<u64>,
     /// Arrival of the file's first and last event, UTC milliseconds.
     pub arrived_from_ms: i64,
     pub arrived_ms: i64,
@@ -23,7 +23,7 @@ pub struct NeededRaw {
 
 impl NeededRaw {
     /// Events below `first` are in history.
-    pub(super) fn of(entry: &RawFileRef, first: u64) -> Self {
+    pub(in crate::raw) fn of(entry: &RawFileRef, first: u64) -> Self {
         let numbers = entry.first.max(first)..entry.end;
         let (arrived_from_ms, arrived_ms) = (entry.arrived_from_ms, entry.arrived_ms);
         Self { file: entry.file.clone(), numbers, arrived_from_ms, arrived_ms }

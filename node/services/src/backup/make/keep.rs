@@ -9,7 +9,11 @@ const DEFAULT: u32 = 28;
 /// The number of backups to keep; 0 keeps all. `recorded` is that of the last scheduled backup, and
 /// `existing` counts the backups before this one. `None` if nothing explains why there are so many:
 /// older builds do not record their number.
-pub(super) fn scheduled(own: OrAuto<u32>, recorded: Option<u32>, existing: usize) -> Option<u32> {
+pub(in crate::backup) fn scheduled(
+    own: OrAuto<u32>,
+    recorded: Option<u32>,
+    existing: usize,
+) -> Option<u32> {
     match own {
         OrAuto::Set(keep) => Some(keep),
         OrAuto::Auto if recorded.is_some() => recorded,

@@ -15,8 +15,8 @@ use tallymesh_replica::replicator::ReplicatorError;
 use tallymesh_replica::shard::Shard;
 use tokio::time::Instant;
 
-use super::messages::{self, Ask};
-use super::{Cluster, Route};
+use crate::messages::{self, Ask};
+use crate::{Cluster, Route};
 
 /// How long a node may take to send a history file before the next node is tried.
 const SENT_WITHIN: Duration = Duration::from_secs(10);

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::MetaState;
 
-use super::manifest::SavedShard;
+use super::hold;
 use super::writer::{BackupWriter, Taken, take_all};
-use super::{hold, record};
+use crate::backup::manifest::SavedShard;
+use crate::backup::record;
 use crate::replay::order;
 
 /// Maximum number of rounds.
@@ -55,7 +56,7 @@ impl Rounds<'_> {
     }
 
     /// Like [`Self::copy`], with a function in the place of `copy_all`.
-    pub(super) async fn copy_with<F>(
+    pub(in crate::backup) async fn copy_with<F>(
         &self,
         mut round: Round<Taken>,
         copy: impl Fn(Vec<Taken>) -> F,

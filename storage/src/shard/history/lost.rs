@@ -10,10 +10,10 @@ use tallymesh_protocol::history::{HistoryEntry, HistoryFile, Move};
 use tallymesh_protocol::key::KeyView;
 use tallymesh_protocol::time::Grain;
 
-use super::ShardState;
-use super::keys::KeyList;
-use super::keys::names::DimensionNames;
-use super::pinned::{ExtraKeys, PinnedWindows, decoded_bytes};
+use crate::shard::ShardState;
+use crate::shard::keys::KeyList;
+use crate::shard::keys::names::DimensionNames;
+use crate::shard::pinned::{ExtraKeys, PinnedWindows, decoded_bytes};
 use crate::windows::{KeptFile, LostWindows, WindowRow};
 
 /// Windows of one hour or day that lost files had.

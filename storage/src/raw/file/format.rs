@@ -18,9 +18,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::event::batch::BATCH_ALIGN;
 
-use super::part::RawPart;
 use crate::disk::load_pages;
 use crate::files::{FileRef, verify};
+use crate::raw::part::RawPart;
 
 const MAGIC: [u8; 4] = *b"TMRE";
 const VERSION: u32 = 1;

@@ -7,8 +7,8 @@ use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::replay::{ReplayEntry, ReplayStep};
 
-use super::LocalShards;
-use super::problems::unavailable;
+use crate::local::LocalShards;
+use crate::local::problems::unavailable;
 
 /// Maximum wait for an entry to be committed.
 const ENTRY_TIME_MAX: Duration = Duration::from_secs(30);

@@ -16,8 +16,8 @@ use tallymesh_replica::local::Unread;
 use tallymesh_storage::files::FileRef;
 use tallymesh_storage::shard::backup::{Lists, SnapshotContents};
 
-use super::manifest::{Piece, SavedFile, SavedShard};
-use super::vault::Vault;
+use crate::backup::manifest::{Piece, SavedFile, SavedShard};
+use crate::backup::vault::Vault;
 use crate::lake::History;
 
 /// Maximum size of a piece, in bytes. Several are in memory at once, and each must be uploaded

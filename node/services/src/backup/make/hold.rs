@@ -9,7 +9,7 @@ use std::time::Duration;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::parcel::Message;
 
-use super::record::{self, Made, Record};
+use crate::backup::record::{self, Made, Record};
 use crate::replay::order::{Order, Stage};
 
 /// A hold ends by itself after this many milliseconds, in case its node never returns. It has to
@@ -26,14 +26,14 @@ pub(super) async fn set(router: &ShardRouter, node: &str) {
 }
 
 /// Ends a node's hold. It has none after a dry run, or once another node has taken over.
-pub(super) async fn release(router: &ShardRouter, node: &str) {
+pub(in crate::backup) async fn release(router: &ShardRouter, node: &str) {
     if let Err(why) = tell(router, node, 0).await {
         tracing::info!(why, "a shard was not told to release its journey rows");
     }
 }
 
 /// Ends the hold of a backup that could not end properly, and then records its result.
-pub(super) async fn end_late(
+pub(in crate::backup) async fn end_late(
     router: &ShardRouter,
     node: &str,
     made: &Result<Made, String>,
@@ -58,7 +58,7 @@ pub fn waits(router: &ShardRouter, deletion: &Order) -> Option<String> {
     Some(format!("waits for the backup on node {} to release the journey rows", backup.node))
 }
 
-pub(super) fn is_owner(router: &ShardRouter, node: &str) -> bool {
+pub(in crate::backup) fn is_owner(router: &ShardRouter, node: &str) -> bool {
     Record::of(router.agreed().state()).running.is_some_and(|running| running.node == node)
 }
 
