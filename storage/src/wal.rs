@@ -357,8 +357,8 @@ impl Wal {
         self.shared.at_work_for(now)
     }
 
-    /// How long the latest sync took. Zero before the first.
-    pub fn last_sync(&self) -> Duration {
+    /// When the latest sync began and ended, by the clock of the log. Empty before the first.
+    pub fn last_sync(&self) -> Range<Duration> {
         self.shared.last_sync()
     }
 

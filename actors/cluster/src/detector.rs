@@ -266,7 +266,7 @@ async fn campaign(
     let answers = join_all(others.iter().map(ask)).await;
     let agreed = others.into_iter().zip(answers).filter(|(_, lost)| *lost == Some(true));
     if !group.has_majority(&agreed.map(|(member, _)| member).chain([cluster.me()]).collect()) {
-        return;
+        return detector.lock().found_no_majority(shard, group.term);
     }
     let Some(server) = cluster.server_of(shard) else { return };
     let waited = detector.lock().leaderless_for(shard);

@@ -254,6 +254,8 @@ async fn guard(world: Arc<World>) {
                             losses.lock().defer(shard);
                         }
                     });
+                } else {
+                    running.losses.lock().found_no_majority(*shard, group.term);
                 }
             }
         }

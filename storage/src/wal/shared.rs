@@ -64,8 +64,8 @@ pub(super) struct Shared {
     /// When the writer began its current work, in microseconds of the monotonic clock plus one; 0
     /// while it is idle.
     at_work_since: AtomicU64,
-    /// How long the latest sync took, in microseconds.
-    last_sync_us: AtomicU64,
+    /// When the latest sync began and ended, by the monotonic clock.
+    last_sync: Mutex<Range<Duration>>,
     /// See [`super::Wal::obstacle`].
     pub obstacle: Arc<CurrentObstacle>,
     /// See [`super::Wal::guard_with`].
@@ -155,7 +155,7 @@ impl Shared {
             state: Mutex::new(state),
             held_bytes: AtomicU64::new(0),
             at_work_since: AtomicU64::new(0),
-            last_sync_us: AtomicU64::new(0),
+            last_sync: Mutex::default(),
             obstacle: Arc::default(),
             guarded: OnceLock::new(),
             work: Condvar::new(),
@@ -304,16 +304,17 @@ impl Shared {
         stats.carried_bytes += written.carried_bytes;
     }
 
-    pub fn record_sync(&self, took: Duration) {
+    pub fn record_sync(&self, time: Range<Duration>) {
+        let took = time.end.saturating_sub(time.start);
+        *self.last_sync.lock() = time;
         let stats = &mut self.state.lock().stats;
         stats.syncs += 1;
         stats.sync_time += took;
         stats.slowest_sync = stats.slowest_sync.max(took);
-        self.last_sync_us.store(took.as_micros() as u64, Ordering::Relaxed);
     }
 
-    pub fn last_sync(&self) -> Duration {
-        Duration::from_micros(self.last_sync_us.load(Ordering::Relaxed))
+    pub fn last_sync(&self) -> Range<Duration> {
+        self.last_sync.lock().clone()
     }
 
     /// Updates the segment statistics. `needed` has the oldest segment of each group.

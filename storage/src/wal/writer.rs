@@ -470,7 +470,7 @@ impl WalWriter {
         if self.open.file.is_deleted() {
             self.put_back_open_segment()?;
         }
-        self.shared.record_sync(self.clock.monotonic().saturating_sub(before));
+        self.shared.record_sync(before..self.clock.monotonic());
         self.synced = self.end;
         Ok(())
     }

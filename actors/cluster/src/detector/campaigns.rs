@@ -83,6 +83,8 @@ struct LeaderLoss {
     last_campaign: Duration,
     term: u64,
     attempts: u32,
+    /// Whether that campaign may have begun an election, which takes syncs.
+    may_be_electing: bool,
     deferred_until: Duration,
 }
 
@@ -132,6 +134,7 @@ impl FailureDetector {
             last_campaign: now,
             term: group.term,
             attempts: 0,
+            may_be_electing: false,
             deferred_until: now,
         };
         let loss = self.groups.entry(shard).or_insert(fresh);
@@ -139,7 +142,7 @@ impl FailureDetector {
             *loss = fresh;
         }
         if group.term > loss.term {
-            (loss.term, loss.last_campaign) = (group.term, now);
+            (loss.term, loss.last_campaign, loss.may_be_electing) = (group.term, now, true);
             loss.attempts += 1;
         }
         let delay = if loss.status == LeaderStatus::Unresponsive {
@@ -150,12 +153,15 @@ impl FailureDetector {
         let sync = nodes.election_sync_time(group);
         let due = match loss.attempts {
             0 => loss.since + delay + ELECTION_STAGGER.max(sync * STAGGER_SYNCS) * rank,
+            more if !loss.may_be_electing => {
+                loss.last_campaign + backoff(more, Duration::ZERO, me, shard, loss.term)
+            }
             more => loss.last_campaign + backoff(more, sync, me, shard, loss.term),
         };
         if now < due.max(loss.deferred_until) {
             return false;
         }
-        loss.last_campaign = now;
+        (loss.last_campaign, loss.may_be_electing) = (now, true);
         loss.attempts += 1;
         true
     }
@@ -165,6 +171,13 @@ impl FailureDetector {
         self.groups
             .get(&shard)
             .map_or(Duration::ZERO, |loss| self.clock.time().saturating_sub(loss.since))
+    }
+
+    /// Records that too few voters had lost the leader, so that no election has begun in `term`.
+    pub fn found_no_majority(&mut self, shard: ShardId, term: u64) {
+        if let Some(loss) = self.groups.get_mut(&shard).filter(|loss| loss.term == term) {
+            loss.may_be_electing = false;
+        }
     }
 
     /// Postpones a campaign that this replica was not allowed to start. It does not count as an

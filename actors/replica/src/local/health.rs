@@ -12,6 +12,10 @@ use super::LocalShards;
 use crate::DISK_TIME_MAX;
 use crate::shard::Shard;
 
+/// An older sync says nothing about the disk. On a quiet node, one that stalled would otherwise
+/// delay elections minutes later. This is longer than candidates wait on the slowest disks.
+const SYNC_AGE_MAX: Duration = Duration::from_secs(40);
+
 /// With less free disk space than this, the age of unsaved events does not trigger a snapshot: the
 /// snapshot might take the space that the log needs, and the events are safe in the log.
 pub const SAVE_FREE_BYTES_MIN: u64 = 64 << 20;
@@ -36,7 +40,10 @@ impl LocalShards {
 
     /// How long a write of the log takes at present, going by the latest sync and the current write.
     pub fn sync_time(&self) -> Duration {
-        self.inner.log.last_sync().max(self.log_at_work_for())
+        let (last, now) = (self.inner.log.last_sync(), self.inner.options.clock.monotonic());
+        let is_recent = now.saturating_sub(last.end) <= SYNC_AGE_MAX;
+        let took = if is_recent { last.end.saturating_sub(last.start) } else { Duration::ZERO };
+        took.max(self.log_at_work_for())
     }
 
     /// Whether the disk hangs, so that this node should lead no shard.

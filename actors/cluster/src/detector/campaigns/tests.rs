@@ -86,6 +86,19 @@ fn turns_are_longer_if_the_election_needs_a_slow_disk() {
 }
 
 #[test]
+fn campaign_that_found_no_majority_is_soon_repeated_on_slow_disks_too() {
+    for (term, is_repeated) in [(0, true), (1, false)] {
+        let mut member = Member { syncs_ms: [3_000; 5], ..Member::new(2, &[2, 3]) };
+        assert!((0..=20).any(|ms| member.campaigns(&group(Some(1)), Lost, ms)));
+        // A later term is the election of another node.
+        let group = Group { term, ..group(Some(1)) };
+        assert!(!member.campaigns(&group, Lost, 21));
+        member.detector.found_no_majority(SHARD, 0);
+        assert_eq!((22..1_000).any(|ms| member.campaigns(&group, Lost, ms)), is_repeated);
+    }
+}
+
+#[test]
 fn connected_leader_gets_time_for_a_heartbeat() {
     let mut member = Member::new(2, &[1, 2, 3]);
     let mut look = |ms, status| member.campaigns(&group(Some(1)), status, ms);
