@@ -44,6 +44,7 @@ pub use self::cache::AnswerCache;
 use self::cache::CacheKey;
 use self::coverage::CoverageCache;
 pub use self::gate::Gate;
+use self::property_names::has_short_name;
 pub use self::run::{CellsQuery, Run};
 use crate::config::Config;
 use crate::limits::RETRY_AFTER_MS;
@@ -390,10 +391,13 @@ impl QueryService {
         now_ms: i64,
         evaluate: impl Future<Output = Result<Answer, Problem>>,
     ) -> Result<Answer, Problem> {
-        // Restricted keys are told less about the sampling behind a count of people.
-        let counts_people = prepared.query.counts_people()
-            || prepared.parts().iter().any(|part| part.query.counts_people());
-        let is_apart = kind == SINGLE && counts_people && caller.is_narrowed();
+        // Restricted keys are told less about the sampling behind a count of people, and nothing
+        // about properties that a short name hides.
+        let tells_less = |query: &MetricQuery| query.counts_people() || has_short_name(query);
+        let is_apart = kind == SINGLE
+            && caller.is_narrowed()
+            && (tells_less(&prepared.query)
+                || prepared.parts().iter().any(|it| tells_less(&it.query)));
         let kind_of_key = if is_apart { "restricted" } else { kind };
         let cache_key = CacheKey::new(caller.tenant.clone(), kind_of_key, prepared, agreed, now_ms);
         // A composite answer covers more metrics than `prepared` names.

@@ -403,8 +403,9 @@ impl Reader<'_> {
         if gathered.merged().other_share() > 0.0 {
             self.warning.get_or_insert_with(|| {
                 format!(
-                    "some events of `{}` were beyond its budget and count as `{OTHER}`, so the \
-                     rule misses them in its filters and groups: raise the budget",
+                    "some events of `{}` were beyond its budget or had too long a value, and count \
+                     as `{OTHER}`, so the rule misses them in its filters and groups: raise the \
+                     budget, or send shorter values",
                     query.metric
                 )
             });

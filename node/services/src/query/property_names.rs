@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 use tallymesh_cluster::services::queries::QueryKind;
@@ -27,8 +28,12 @@ const ALWAYS_KNOWN: &[FieldRef] =
 /// Short names of fields. They are also common names of properties, which they hide.
 const SHORT_NAMES: [&str; 2] = ["country", "device"];
 
-/// Number of events that are sampled to find out which property names exist.
+/// Number of events of each shard that are sampled to find out which property names exist.
 const SAMPLED_EVENTS: usize = 100;
+/// The same for a query that windows have answered, and the time limit. Its answer is right as it
+/// is, and must not wait for raw events in a distant store.
+const GLANCED_EVENTS: usize = 4;
+const GLANCE_TIME_MAX: Duration = Duration::from_millis(500);
 /// How far before and after the range a property is looked for, in milliseconds.
 const NEARBY_MS: i64 = 30 * DAY_MS;
 /// Values that count events or people instead of reading a property.
@@ -130,10 +135,7 @@ impl Run {
         prepared: &PreparedQuery,
         answer: &Answer,
     ) -> Result<(), Problem> {
-        let is_short = |name: &String| SHORT_NAMES.contains(&name.as_str());
-        let query = &prepared.query;
-        let mut names = query.group_by.iter().chain(query.filters.iter().map(|it| &it.dimension));
-        if !prepared.reads_events() && !names.any(is_short) {
+        if !prepared.reads_events() && !has_short_name(&prepared.query) {
             return Ok(());
         }
         self.check_doubtful(prepared, doubtful_names(prepared, &answer.data)).await
@@ -145,11 +147,10 @@ impl Run {
         prepared: &PreparedQuery,
         mut doubtful: Vec<(&str, &String)>,
     ) -> Result<(), Problem> {
-        let is_short = |name: &str| SHORT_NAMES.contains(&name);
         let is_always_known = |name: &str| ALWAYS_KNOWN.contains(&FieldRef::parse(name));
         doubtful.retain(|(_, name)| match is_short(name) {
-            // The error would tell of raw events.
-            true => !self.caller().is_narrowed(),
+            // The error tells of raw events. The node asks all the time, also for restricted keys.
+            true => !self.caller().is_narrowed() && !self.caller().is_node(),
             false => prepared.reads_events() && !is_always_known(name),
         });
         if doubtful.is_empty() {
@@ -159,6 +160,10 @@ impl Run {
         let definitions = agreed.definitions_of(&self.caller().tenant);
         let slices = &shard_query.plan.slices;
         let (Some(first), Some(last)) = (slices.first(), slices.last()) else { return Ok(()) };
+        let (limit, time) = match prepared.reads_events() {
+            true => (SAMPLED_EVENTS, self.left()),
+            false => (GLANCED_EVENTS, GLANCE_TIME_MAX.min(self.left() / 2)),
+        };
         let all = ShardEventsQuery {
             tenant: shard_query.tenant.clone(),
             names: events_behind(&prepared.query.metric, definitions).0,
@@ -167,9 +172,9 @@ impl Run {
             search: None,
             from_ms: first.from_ms,
             before: Place { time_ms: last.to_ms, shard: 0, number: 0 },
-            limit: SAMPLED_EVENTS,
+            limit,
         };
-        let Some(some) = self.found(&all).await.filter(|some| !some.is_empty()) else {
+        let Some(some) = self.found(&all, time).await.filter(|some| !some.is_empty()) else {
             return Ok(());
         };
         for (parameter, name) in doubtful {
@@ -179,7 +184,10 @@ impl Run {
             }
             let says_it = Filter::none_of(name, [None]);
             let saying = ShardEventsQuery { filters: vec![says_it], limit: 1, ..all.clone() };
-            if self.found(&saying).await.is_some_and(|found| found.is_empty())
+            if self
+                .found(&saying, time.min(self.left()))
+                .await
+                .is_some_and(|found| found.is_empty())
                 && !self.occurs_nearby(prepared, saying).await
             {
                 let dimensions = definitions.dimensions_of(&prepared.query.metric);
@@ -210,10 +218,10 @@ impl Run {
     }
 
     /// Finds matching events. `None` if the search was incomplete.
-    async fn found(&self, asked: &ShardEventsQuery) -> Option<Vec<FoundEvent>> {
+    async fn found(&self, asked: &ShardEventsQuery, time: Duration) -> Option<Vec<FoundEvent>> {
         let mut all = Vec::new();
         for (_, found) in
-            self.service().shared.router.find_events(asked, self.left(), Partial::Allow).await
+            self.service().shared.router.find_events(asked, time, Partial::Allow).await
         {
             let found = found.ok()?;
             if found.events.is_empty() && found.rest.is_some() {
@@ -223,6 +231,16 @@ impl Run {
         }
         Some(all)
     }
+}
+
+fn is_short(name: &str) -> bool {
+    SHORT_NAMES.contains(&name)
+}
+
+/// Whether a query groups or filters by one of the [`SHORT_NAMES`].
+pub(super) fn has_short_name(query: &MetricQuery) -> bool {
+    let filtered = query.filters.iter().map(|filter| &filter.dimension);
+    query.group_by.iter().chain(filtered).any(|name| is_short(name))
 }
 
 /// The names in a query for which these rows of its answer have only zeros or nulls, each with its

@@ -37,6 +37,11 @@ impl Caller {
         Self { tenant, client: Client::unlimited(), scopes: Scopes::ALL, key: None }
     }
 
+    /// Whether this is [the node itself](Self::node), as for alerts and live queries.
+    pub fn is_node(&self) -> bool {
+        self.key.is_none() && self.client.address().is_none()
+    }
+
     /// Checks that the caller has a scope.
     ///
     /// # Errors
