@@ -311,7 +311,7 @@ impl Faults {
         let nodes = self.world.all_nodes();
         nodes.iter().for_each(|node| {
             self.world.go_on(node.id);
-            node.slower_us.store(self.world.plan.slower_us, Ordering::Relaxed);
+            node.slower_us.store(0, Ordering::Relaxed);
             node.hangs.send_replace(false);
             node.disk.set_capacity(None);
         });
@@ -436,7 +436,7 @@ impl Faults {
         self.world.is_healing.store(true, Ordering::Relaxed);
         self.world.net.mend_all();
         for node in self.world.all_nodes() {
-            node.slower_us.store(0, Ordering::Relaxed);
+            node.slower_us.store(self.world.plan.slower_us, Ordering::Relaxed);
             node.hangs.send_replace(false);
             self.world.go_on(node.id);
             if node.disk.is_cut() && node.running().is_some() {
