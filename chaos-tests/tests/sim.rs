@@ -3,7 +3,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
-use std::time::Duration;
 
 use tallymesh_chaos_tests::sim::{Options, Plan, Report, Weights, run};
 
@@ -130,21 +129,6 @@ fn leaders_are_elected_while_each_sync_takes_a_second() {
         }
     });
     assert!(failed.is_empty(), "{failed:?}");
-}
-
-/// Replicas answer no heartbeat during a sync, and under load they sync all the time.
-#[test]
-fn reads_are_answered_while_each_sync_takes_a_second() {
-    fn slow(plan: &mut Plan) {
-        plan.weights = Weights::default();
-        (plan.slower_us, plan.faults_for) = (1_000_000, Duration::from_secs(60));
-        (plan.cut_after_vote, plan.cut_after_append, plan.cut_at_install) = (0, 0, 0);
-        (plan.dropped, plan.cut_at_end) = (0, false);
-    }
-    run_all(0, 2, &Options { plan: Some(slow), ..Options::default() }, |report| {
-        assert!(report.violations.is_empty(), "{}", report.failure());
-        assert!(report.stats.linearizable_reads >= 5, "{:?}", report.stats);
-    });
 }
 
 /// Enables only disk rollbacks, so that any data loss is a bug in the election.

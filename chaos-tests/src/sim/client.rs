@@ -208,14 +208,13 @@ pub async fn linearizable(
 ) -> bool {
     let floor = world.judge.lock().newest_ack(shard);
     let Some(to) = guess(world, shard, random) else { return false };
-    let patience = random.millis(300, 2_000) + 10 * Duration::from_micros(world.plan.slower_us);
+    let patience = random.millis(300, 2_000);
     let question = asked.clone();
     let answer =
         ask(world, to, patience, move |running| read(running, shard, question).boxed()).await;
     let Some(Ok((_, answer))) = answer else { return false };
     world.note(format_args!("read s{shard} of n{to}: at {}", answer.applied_index));
     let mut judge = world.judge.lock();
-    judge.stats.linearizable_reads += 1;
     judge.read(to, shard, floor, &answer);
     judge.answer(to, shard, &asked, &answer);
     true

@@ -31,7 +31,6 @@ pub struct Stats {
     pub writes: u64,
     pub acks: u64,
     pub reads: u64,
-    pub linearizable_reads: u64,
     pub applied: u64,
     pub installed: u64,
     pub terms: u64,
