@@ -37,7 +37,6 @@ use tokio::time::Instant;
 
 use crate::fragments::{self, Pick, Split};
 use crate::functions::md5::Md5;
-use crate::functions::numbers::TextAsNumber;
 use crate::functions::objects::JsonObject;
 use crate::functions::properties::{JsonText, Planner, literal};
 use crate::functions::quantiles::ShareSketches;
@@ -54,6 +53,9 @@ use crate::plan::scans::Scans;
 use crate::plan::settings::Settings;
 use crate::postgres;
 use crate::problem::{Names, problem};
+use crate::rewrites::intervals::IntervalsByLength;
+use crate::rewrites::numbers::TextAsNumber;
+use crate::rewrites::refused::{DistinctSketches, check_set_operations};
 use crate::table::cache::ColumnCache;
 use crate::table::columns::Columns;
 use crate::table::files::Files;
@@ -150,6 +152,8 @@ impl Engine {
             RuntimeEnvBuilder::new().with_metadata_cache_limit(FOOTERS_BYTES_MAX).build()?;
         let mut base = base.build();
         base.register_function_rewrite(Arc::new(TextAsNumber))?;
+        base.register_function_rewrite(Arc::new(IntervalsByLength))?;
+        base.register_function_rewrite(Arc::new(DistinctSketches))?;
         let planner = metric_engine::Planner(base.query_planner().clone());
         let mut rules = base.physical_optimizers().to_vec();
         rules.insert(0, Arc::new(Split));
@@ -247,6 +251,7 @@ impl Engine {
         let make = || {
             let state = self.session(asked, &scans)?;
             let statement = state.sql_to_statement(&asked.sql, &Dialect::PostgreSQL)?;
+            check_set_operations(&statement)?;
             let (plan, shape) = match &asked.client {
                 Some(client) => postgres::plan(&state, statement, client)?,
                 // Tables are in memory, so this never waits.

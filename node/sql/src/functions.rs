@@ -3,7 +3,6 @@
 pub mod journeys;
 pub mod json;
 pub mod md5;
-pub mod numbers;
 pub mod objects;
 pub mod properties;
 pub mod quantiles;

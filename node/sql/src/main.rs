@@ -16,6 +16,7 @@ mod output;
 mod plan;
 mod postgres;
 mod problem;
+mod rewrites;
 mod serve;
 mod table;
 mod types;

@@ -30,6 +30,7 @@ use datafusion::catalog::{
 use datafusion::common::metadata::ScalarAndMetadata;
 use datafusion::common::{ParamValues, Result, ScalarValue};
 use datafusion::datasource::provider_as_source;
+use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder, cast, ident};
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
@@ -39,6 +40,7 @@ use tallymesh_protocol::sql::{PgClient, SqlStatement};
 use tokio::runtime::Handle;
 
 use crate::output::answer::ANSWER_BYTES_MAX;
+use crate::rewrites::session_zone::InSessionZone;
 use crate::table::columns::Columns;
 use catalog::Catalog;
 use dialect::ImpliedTypes;
@@ -87,7 +89,19 @@ pub fn set_up_session(
     // DataFusion's own `information_schema` has different columns.
     options.catalog.information_schema = false;
     options.execution.time_zone = client.time_zone.parse().ok();
+    if client.time_zone != UTC {
+        follow_zone(state, &client.time_zone)?;
+    }
     lookup::register(state, &known)
+}
+
+/// Makes conversions and `now()` follow the session's time zone. `to_timestamp` stays in UTC: with
+/// another zone, DataFusion's takes the seconds since 1970 for a local time.
+fn follow_zone(state: &mut SessionState, zone: &str) -> Result<()> {
+    if let Some(now) = state.udf("now")?.inner().with_updated_config(state.config_options()) {
+        state.register_udf(Arc::new(now))?;
+    }
+    state.register_function_rewrite(Arc::new(InSessionZone(zone.to_owned())))
 }
 
 /// Wraps tables in views whose timestamps have the session's time zone. Truncation and text input

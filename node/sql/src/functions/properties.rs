@@ -195,9 +195,11 @@ impl ExprPlanner for Planner {
                 .try_as_str()
                 .filter(|format| format.is_some_and(|format| !format.contains('%')))
         {
-            return Ok(PlannerResult::Planned(
-                expr.func.call(vec![time.clone(), lit(strftime(format))]),
-            ));
+            let format = strftime(format);
+            if format.contains("WW") {
+                return plan_err!("`WW` is not available: write ISO weeks, as in 'IYYY-IW'");
+            }
+            return Ok(PlannerResult::Planned(expr.func.call(vec![time.clone(), lit(format)])));
         }
         if expr.func.name() != "date_trunc" || expr.args.len() != 3 {
             return Ok(PlannerResult::Original(expr));

@@ -1,3 +1,5 @@
+mod rewrites;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -141,7 +143,11 @@ impl Bench {
 
     /// Returns all rows as one line, or the error.
     async fn told(&self, sql: &str) -> String {
-        let rows = match self.ask(sql).await {
+        self.told_as(sql, client()).await
+    }
+
+    async fn told_as(&self, sql: &str, client: PgClient) -> String {
+        let rows = match self.ask_as(sql, client).await {
             Ok((_, rows)) => rows,
             Err(problem) => return problem.detail,
         };

@@ -1,0 +1,56 @@
+//! Statements that DataFusion by itself answers wrongly. Expected values are PostgreSQL's.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lengths_of_time_are_compared_and_taken_apart_as_in_postgresql() {
+    let bench = Bench::new().await;
+    let times = "from (values ('2026-12-10 23:40'::timestamptz, '2026-12-01'::timestamptz), \
+                 ('2026-12-01 01:40'::timestamptz, '2026-12-01'::timestamptz)) as spans(b, a) \
+                 order by b";
+    for (columns, right) in [
+        ("b - a < interval '7 days' as x, b - a > interval '1 day' as y", "t f; f t"),
+        ("age(b, a) < interval '48 hours' as x, a - b < interval '-9 days' as y", "t f; f t"),
+        ("b - a between interval '1 day' and interval '1 month'", "f; t"),
+        ("age(b, a) < interval '240 hours'", "t; t"),
+        ("interval '25 hours' > interval '1 day'", "t; t"),
+        ("extract(day from b - a) as d, extract(hour from b - a) as h", "0 1; 9 23"),
+        ("extract(minute from b - a) as m, extract(epoch from b - a) as e", "40 6000; 40 862800"),
+    ] {
+        assert_eq!(bench.told(&format!("select {columns} {times}")).await, right, "{columns}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dates_and_the_present_follow_the_time_zone_of_the_session() {
+    let bench = Bench::new().await;
+    let times = "from (values ('2026-10-24 22:30:00Z'::timestamptz)) as times(t)";
+    for (column, right) in [
+        ("date_trunc('day', t) = date '2026-10-25'", "t"),
+        ("t >= date '2026-10-25'", "t"),
+        ("t::timestamp", "2026-10-25 00:30:00"),
+        ("date_trunc('day', t, 'Europe/Berlin')::date", "2026-10-25"),
+        ("date_trunc('day', now()) = date_trunc('day', now(), 'Europe/Berlin')", "t"),
+        ("extract(hour from current_timestamp) = extract(hour from now())", "t"),
+        ("extract(epoch from to_timestamp(0))", "0"),
+    ] {
+        let client = PgClient { time_zone: "Europe/Berlin".to_owned(), ..client() };
+        let told = bench.told_as(&format!("select {column} {times}"), client).await;
+        assert_eq!(told, right, "{column}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_would_give_a_wrong_number_is_refused() {
+    let bench = Bench::new().await;
+    for (sql, hint) in [
+        ("select count(*) from (select 1 union all select 1 except all select 1) t", "`all`"),
+        ("select 1 intersect all select 1", "`all`"),
+        ("select to_char(now(), 'YYYY-WW')", "IYYY-IW"),
+        ("select count(distinct named_struct('coupons', 1, 'registers', 2))", "users(users)"),
+    ] {
+        let told = bench.told(sql).await;
+        assert!(told.contains(hint), "{sql}: {told}");
+    }
+    assert_eq!(bench.told("select 1 union all select 2 except select 2").await, "1");
+}

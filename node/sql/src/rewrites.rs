@@ -1,0 +1,7 @@
+//! Changes or refuses the statements that DataFusion would answer differently from PostgreSQL.
+
+pub mod intervals;
+pub mod numbers;
+pub mod refused;
+pub mod session_zone;
+mod sides;
