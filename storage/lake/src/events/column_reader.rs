@@ -2,7 +2,7 @@
 //! JSON, and evaluates filters on a column before the rest of an event is read.
 
 use parquet::basic::Type as Physical;
-use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DoubleType};
+use parquet::data_type::{BoolType, ByteArray, ByteArrayType, DataType, DoubleType};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, RowGroupMetaData};
 use parquet::file::reader::{FileReader, RowGroupReader};
@@ -132,6 +132,11 @@ enum Cells {
 /// The property columns of a row group that are read.
 pub(super) struct OwnCells<'f> {
     columns: Vec<(&'f OwnColumn, Cells)>,
+    /// For each column, the row at which it stands. Those before it that are still to come are
+    /// null. There may be hundreds of columns with hardly any values.
+    positions: Vec<usize>,
+    /// The next row.
+    row: usize,
     json: String,
 }
 
@@ -153,33 +158,30 @@ impl<'f> OwnCells<'f> {
             Ok::<_, ParquetError>((own, cells))
         };
         let columns = read.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        Ok((Self { columns, json: String::new() }, needs_json))
+        let positions = vec![0; columns.len()];
+        Ok((Self { columns, positions, row: 0, json: String::new() }, needs_json))
     }
 
     pub fn skip(&mut self) {
-        for (_, cells) in &mut self.columns {
-            match cells {
-                Cells::Text(cells) => cells.skip(),
-                Cells::Number(cells) => cells.skip(),
-                Cells::Boolean(cells) => cells.skip(),
-            }
-        }
+        self.row += 1;
     }
 
     /// Returns the properties of the next event as JSON. `rest` is the event's value in the JSON
     /// column.
     pub fn next<'r>(&'r mut self, rest: Option<&'r str>) -> Result<Option<&'r str>, ParquetError> {
-        let json = &mut self.json;
+        let (json, row) = (&mut self.json, self.row);
+        self.row += 1;
         json.clear();
-        for (own, cells) in &mut self.columns {
+        let all = self.positions.iter_mut().zip(&mut self.columns);
+        for (position, (own, cells)) in all.filter(|(position, _)| **position <= row) {
             let bytes;
             let cell = match cells {
                 Cells::Text(cells) => {
-                    bytes = cells.next()?;
+                    bytes = value_at(cells, position, row)?;
                     bytes.as_ref().map(text).transpose()?.map(Cell::Text)
                 }
-                Cells::Number(cells) => cells.next()?.map(Cell::Number),
-                Cells::Boolean(cells) => cells.next()?.map(Cell::Boolean),
+                Cells::Number(cells) => value_at(cells, position, row)?.map(Cell::Number),
+                Cells::Boolean(cells) => value_at(cells, position, row)?.map(Cell::Boolean),
             };
             if let Some(cell) = cell {
                 own.put(json, cell, rest)?;
@@ -187,6 +189,19 @@ impl<'f> OwnCells<'f> {
         }
         Ok(close(json, rest))
     }
+}
+
+/// Reads a row of a column that stands at `position`, and moves on past the nulls after it.
+#[inline]
+fn value_at<D: DataType>(
+    column: &mut Column<D>,
+    position: &mut usize,
+    row: usize,
+) -> Result<Option<D::T>, ParquetError> {
+    column.skip_rows(row - *position);
+    let value = column.next()?;
+    *position = (row + 1).saturating_add(column.pass_nulls());
+    Ok(value)
 }
 
 fn put_text(json: &mut String, value: &str) -> Result<(), ParquetError> {

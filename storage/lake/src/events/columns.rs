@@ -177,7 +177,7 @@ impl Seen {
 
 /// Whether a property that occurs in `events` of a file's `rows` events is common enough to get a
 /// column.
-pub(super) fn is_common(events: usize, rows: usize) -> bool {
+fn is_common(events: usize, rows: usize) -> bool {
     events * 100 > rows
 }
 

@@ -1,16 +1,16 @@
-//! Splits the properties of a file's events into columns, for frequent properties, and the
-//! remaining JSON of each event.
+//! Splits the properties of a file's events into the tenant's columns and the remaining JSON of each
+//! event. A column is filled however few events have its property: other engines read it without
+//! looking at the JSON.
 
 mod plain;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use hashbrown::HashMap;
 use parquet::errors::ParquetError;
 use tallymesh_protocol::event::parse::{Member, each_member};
 
-use super::columns::{Kind, Known, PropertyColumn, Seen, is_common};
+use super::columns::{Kind, Known, PropertyColumn, Seen};
 use crate::pages::{Dictionary, Group, Levels, ShortText, Style};
 
 /// Maximum number of property names without a column that are counted per file.
@@ -52,9 +52,6 @@ pub(super) struct Cells {
     /// The rows with a value, in order.
     rows: Vec<u32>,
     values: Values,
-    /// For each row, the property's name and value as sent. The span is empty if the row's JSON
-    /// still has the property. Ends as soon as the property is common: then it keeps its column.
-    members: Vec<Span>,
     /// Whether some events have the property in their JSON: the value has another type, or is a
     /// number that the column could not reproduce exactly.
     pub is_astray: bool,
@@ -69,16 +66,7 @@ impl Cells {
             Kind::Number => Values::Number(Vec::new()),
             Kind::Boolean => Values::Boolean(Vec::new()),
         };
-        Self { rows: Vec::new(), values, members: Vec::new(), is_astray: false, named: 0 }
-    }
-
-    /// Records that the last value belongs to `row`, in a file of `rows` events.
-    #[inline]
-    fn assign(&mut self, row: u32, rows: usize, member: Span) {
-        if !is_common(self.rows.len(), rows) {
-            self.members.push(member);
-        }
-        self.rows.push(row);
+        Self { rows: Vec::new(), values, is_astray: false, named: 0 }
     }
 
     /// Takes back the value of the last row, if it has one.
@@ -86,7 +74,6 @@ impl Cells {
         self.named = 0;
         if self.rows.pop_if(|last| *last == row).is_some() {
             self.values.pop();
-            self.members.truncate(self.rows.len());
         }
     }
 
@@ -128,8 +115,6 @@ enum Rest {
 /// Splits properties; see the module documentation.
 pub(super) struct Splitter<'a> {
     texts: &'a str,
-    /// Number of events in the file.
-    rows: usize,
     known: &'a Known,
     places: HashMap<&'a str, usize>,
     /// The same for the names that are short.
@@ -173,7 +158,6 @@ impl<'a> Splitter<'a> {
         let short = |(name, place): (&str, usize)| Some((ShortText::of(name.as_bytes())?, place));
         Self {
             texts,
-            rows,
             places: names().zip(0..).collect(),
             short_places: names().zip(0..).filter_map(short).collect(),
             next: 0,
@@ -212,7 +196,7 @@ impl<'a> Splitter<'a> {
 
     /// Stores a value in its column. Returns whether the value can be left out of the JSON, or
     /// `None` if the event has the property twice.
-    fn take(&mut self, place: usize, row: u32, value: Member<'a>, member: Span) -> Option<bool> {
+    fn take(&mut self, place: usize, row: u32, value: Member<'a>) -> Option<bool> {
         let cells = &mut self.cells[place];
         if cells.named == row + 1 {
             return None;
@@ -237,7 +221,7 @@ impl<'a> Splitter<'a> {
             }
         }
         cells.is_astray |= !leaves;
-        cells.assign(row, self.rows, if leaves { member } else { Span::default() });
+        cells.rows.push(row);
         Some(leaves)
     }
 
@@ -269,12 +253,7 @@ impl<'a> Splitter<'a> {
                 self.note(name, &value);
                 return self.keep(begin, member);
             };
-            // Position within the text buffer.
-            let span = Span {
-                at: whole.at + (member.as_ptr().addr() - object.as_ptr().addr()) as u32,
-                len: member.len() as u32,
-            };
-            match self.take(place, row, value, span) {
+            match self.take(place, row, value) {
                 Some(true) => has_left = true,
                 Some(false) => self.keep(begin, member),
                 None => is_odd = true,
@@ -310,44 +289,13 @@ impl<'a> Splitter<'a> {
         self.parts.push_str(member);
     }
 
-    /// Moves members back into the JSON of a row.
-    fn give_back(&mut self, row: u32, members: &[Span]) {
-        let begin = self.parts.len();
-        let rest = match self.rests[row as usize] {
-            Rest::None => String::new(),
-            Rest::Whole(span) => self.texts[span.range()].to_owned(),
-            Rest::Part(span) => self.parts[span.range()].to_owned(),
-        };
-        let inner = inner(&rest);
-        if !inner.is_empty() {
-            self.keep(begin, inner);
-        }
-        let texts = self.texts;
-        members.iter().for_each(|member| self.keep(begin, &texts[member.range()]));
-        self.parts.push('}');
-        self.rests[row as usize] =
-            Rest::Part(Span { at: begin as u32, len: (self.parts.len() - begin) as u32 });
-    }
-
-    pub fn finish(mut self) -> Split<'a> {
-        let rows = self.rows;
-        let missing = self.known.missing(std::mem::take(&mut self.unknown).into_iter(), rows);
-        let (mut columns, mut rare) = (Vec::new(), BTreeMap::<u32, Vec<Span>>::new());
-        for ((place, of), cells) in
-            self.known.columns.iter().enumerate().zip(std::mem::take(&mut self.cells))
-        {
-            let is_defined = !cells.rows.is_empty() && self.known.defined.contains(&of.property);
-            if is_defined || is_common(cells.rows.len(), rows) {
-                columns.push((place, of, cells));
-                continue;
-            }
-            for (row, member) in
-                cells.rows.iter().zip(&cells.members).filter(|(_, member)| member.len > 0)
-            {
-                rare.entry(*row).or_default().push(*member);
-            }
-        }
-        rare.iter().for_each(|(row, members)| self.give_back(*row, members));
+    pub fn finish(self) -> Split<'a> {
+        let missing = self.known.missing(self.unknown.into_iter(), self.rests.len());
+        let all = self.known.columns.iter().zip(self.cells).enumerate();
+        let columns = all
+            .filter(|(_, (_, cells))| !cells.rows.is_empty())
+            .map(|(place, (of, cells))| (place, of, cells))
+            .collect();
         Split { texts: self.texts, rests: self.rests, parts: self.parts, columns, missing }
     }
 }

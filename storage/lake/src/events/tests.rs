@@ -4,6 +4,7 @@ mod round_trip;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use parquet::file::reader::{FileReader, SerializedFileReader};
 use tallymesh_protocol::aggregate::Wants;
 use tallymesh_protocol::command::{encode_batches, encode_configure, encode_history};
 use tallymesh_protocol::event::batch::ShardBatch;
@@ -416,7 +417,7 @@ fn a_search_finds_the_same_events_in_batches_and_in_files() {
 #[test]
 fn a_file_is_sorted_and_the_same_from_batches_as_from_decoded_events() {
     let event = |n: i64| {
-        // `rare` is just too rare for a column in this file, and `few` is just common enough.
+        // `rare` would not get a column for this file, but has one from before.
         let rare = if n % 100 == 7 { r#""rare":"r","# } else { "" };
         let few = if n % 70 == 7 { r#""few":"f","# } else { "" };
         format!(
@@ -438,6 +439,9 @@ fn a_file_is_sorted_and_the_same_from_batches_as_from_decoded_events() {
         About { shard: ShardId(0), applied_index: leaving.applied_index, packing: Packing::Small };
     let decoded = write_some(about, &mut typing, |_| true, |each| leaving.read(each));
     assert_eq!(decoded.expect("writes")[0].file, file);
+    let reader = SerializedFileReader::new(bytes::Bytes::from(bytes.clone())).expect("Parquet");
+    let rows = reader.get_row_iter(None).expect("rows").map(|row| row.expect("a row").to_string());
+    assert_eq!(rows.filter(|row| row.contains(r#" rare: "r""#)).count(), 2, "for other engines");
     let mut order = Vec::new();
     let mut each = |raw: &RawEvent<'_>| {
         order.push((raw.event.name.to_string(), raw.event.timestamp_ms, raw.number));

@@ -62,7 +62,6 @@ impl Splitter<'_> {
             if json.get(name_end + 1) != Some(&b':') || cells.named == row + 1 {
                 return None;
             }
-            let member = |end: usize| Span { at: begin as u32, len: (end - begin) as u32 };
             if let Values::Text(known, codes) = &mut cells.values {
                 let (end, short) = string_at(json, value).filter(|(end, _)| *end < last)?;
                 codes.push(match short {
@@ -70,12 +69,12 @@ impl Splitter<'_> {
                     None => known.code_of(&json[value + 1..end]),
                 });
                 (at, cells.named) = (end + 1, row + 1);
-                cells.assign(row, self.rows, member(at));
+                cells.rows.push(row);
                 self.touched.push(place);
             } else {
                 let (scalar, len) = scalar_of(texts.get(value..=last)?)?;
                 at = value + len;
-                self.take(place, row, scalar, member(at)).filter(|has_left| *has_left)?;
+                self.take(place, row, scalar).filter(|has_left| *has_left)?;
             }
         }
         (at == last && json[last] == b'}' && !self.touched.is_empty()).then_some(())

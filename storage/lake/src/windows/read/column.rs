@@ -181,6 +181,17 @@ impl<D: DataType> Column<D> {
         Ok(value)
     }
 
+    /// After [`Self::next`], passes the nulls that follow, as far as they are decoded. Returns
+    /// their number.
+    pub fn pass_nulls(&mut self) -> usize {
+        if self.is_null {
+            return usize::MAX;
+        }
+        let nulls = self.levels.iter().skip(self.at).take_while(|level| **level == 0).count();
+        (self.at, self.rows) = (self.at + nulls, self.rows - nulls);
+        nulls
+    }
+
     /// Reads a row of a list column: passes the entries to `each` and returns whether there is a
     /// list.
     #[inline]
