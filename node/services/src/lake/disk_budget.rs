@@ -3,6 +3,10 @@
 //! minute windows, then the oldest hour windows. The newest data is never deleted, nor are day
 //! windows, which are the last record.
 //!
+//! Files are smaller than what has yet to move to them. So if that is a large part of history, as
+//! on a small disk, it moves sooner than `lake.hot` and `lake.raw` say, and deletion waits some
+//! minutes for that.
+//!
 //! Open tables on this disk may take a little beyond the share. If they take more, or the disk is
 //! nearly full, they are deleted before any history, because they can be written again.
 //!
@@ -68,6 +72,12 @@ const STEPS: i64 = 16;
 /// However short the disk is, a shard keeps this many bytes of windows, and of raw events, out of
 /// the store. Moving less would only make many tiny files.
 const SHARD_BYTES_MIN: u64 = 256 << 10;
+/// If no more than 1/N of a node's history is outside files, where N is this value, moving it would
+/// gain little room, and slow down queries.
+const MOVABLE_SHARE_MIN: u64 = 4;
+/// Number of checks for which deletion waits for history to move. Events need a snapshot first,
+/// which may take five minutes, and other nodes move the shards that they lead.
+const MOVE_CHECKS_MAX: u64 = 8;
 /// Shards keep windows of a grain this much longer than their retention.
 const DROPPED_LATE_MS: [(Grain, i64); 2] =
     [(Grain::Minute, 2 * 3_600_000), (Grain::Hour, 2 * DAY_MS)];
@@ -108,6 +118,8 @@ pub struct DiskBudget {
     is_exhausted: AtomicBool,
     /// Lowered limit for the windows, and for the raw events, of a shard that are not in files.
     shard_bytes_max: AtomicU64,
+    /// Number of checks that have waited for moves since history last fitted its share.
+    move_checks: AtomicU64,
     /// A limit of this many bytes is no lower than `lake.hot` and `lake.raw`.
     configured_bytes_max: u64,
     /// Directory of the open-format tables on this disk. The next field is the time until which
@@ -143,6 +155,7 @@ impl DiskBudget {
             is_over: AtomicBool::new(false),
             is_exhausted: AtomicBool::new(false),
             shard_bytes_max: AtomicU64::new(u64::MAX),
+            move_checks: AtomicU64::new(0),
             configured_bytes_max: config.lake.hot.0.max(config.lake.raw.0),
             tables_dir,
             tables_paused_until_ms,
@@ -164,6 +177,8 @@ impl DiskBudget {
                 "nothing is left to delete, since counts by day and the latest minutes and hours \
                  are always kept, and events will be refused once the disk is full; use a larger \
                  disk or an object store (lake.url), or lower retention.day"
+            } else if !self.has_store {
+                "use a larger disk or an object store (lake.url)"
             } else {
                 "use a larger disk, or lower lake.hot and lake.raw so that more of it moves to the \
                  store"
@@ -284,6 +299,9 @@ impl DiskBudget {
         self.is_over.store(self.over(&shards, 0).is_some(), Ordering::Relaxed);
         self.move_later(&shards);
         let over = self.over_while(&shards, 0, unfreed_bytes);
+        if over.is_none() {
+            self.move_checks.store(0, Ordering::Relaxed);
+        }
         tracing::debug!(
             history_bytes = bytes_here(&shards),
             raw_age_ms = router.local().oldest_raw_ms(false).map(|ms| now_ms.saturating_sub(ms)),
@@ -308,6 +326,9 @@ impl DiskBudget {
         // less room than what is in memory, which gains some time.
         if !router.reaches_metadata_majority() {
             return self.move_sooner(&shards);
+        }
+        if self.makes_room_by_moving(&shards) {
+            return;
         }
         let with_stored = over == Over::Store;
         // If the store is not mounted, another disk was measured, which may be far smaller. It may
@@ -406,10 +427,33 @@ impl DiskBudget {
         told.is_ok()
     }
 
+    /// Has history move to files sooner if that may end the excess. Returns whether deletion should
+    /// wait for that.
+    fn makes_room_by_moving(&self, shards: &[ShardStatus]) -> bool {
+        let mut moved = shards.to_vec();
+        for shard in &mut moved {
+            shard.window_bytes = shard.window_bytes.min(SHARD_BYTES_MIN);
+            shard.history.raw_bytes = shard.history.raw_bytes.min(SHARD_BYTES_MIN);
+        }
+        let all = bytes_here(shards);
+        let is_much = all - bytes_here(&moved) > all / MOVABLE_SHARE_MIN;
+        if !is_much || self.is_nearly_full() || self.over(&moved, 0).is_some() {
+            return false;
+        }
+        // Each shard keeps that much of windows, and of raw events.
+        self.keep_at_most(all / MOVABLE_SHARE_MIN / (2 * shards.len() as u64));
+        self.move_checks.fetch_add(1, Ordering::Relaxed) < MOVE_CHECKS_MAX
+    }
+
     /// Halves what shards may keep out of files, so that more of it goes to the store.
     fn move_sooner(&self, shards: &[ShardStatus]) {
         let largest = shards.iter().map(|shard| shard.window_bytes.max(shard.history.raw_bytes));
-        let bytes = (largest.max().unwrap_or(0) / 2).max(SHARD_BYTES_MIN);
+        self.keep_at_most(largest.max().unwrap_or(0) / 2);
+    }
+
+    /// Lowers what a shard may keep out of files.
+    fn keep_at_most(&self, bytes: u64) {
+        let bytes = bytes.max(SHARD_BYTES_MIN);
         if bytes < self.shard_bytes_max.fetch_min(bytes, Ordering::Relaxed) {
             tracing::warn!(
                 shard_bytes_max = bytes,

@@ -106,6 +106,22 @@ async fn raw_events_in_a_directory_go_before_minutes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn events_that_fit_as_parquet_move_there_instead_of_being_deleted() {
+    let clock = ForwardClock::new();
+    let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(1 << 39)) });
+    let mut node = TestNode::start_on(Machine { clock: clock.clone(), disk }, roomy).await;
+    assert_eq!(node.post_ndjson(large_events()).await.status, 200);
+    node.restart_with(|_| {}).await;
+    let bytes = node.metric("tallymesh_shard_raw_bytes").await;
+    node.stop().await;
+    clock.advance(2 * MINUTE_MS);
+    node.restart_with(|config| config.lake.disk_max = Share(0.95 * bytes / (1u64 << 40) as f64))
+        .await;
+    node.until("tallymesh_shard_raw_file_bytes", |bytes| bytes > 0.0).await;
+    assert_eq!(node.metric("tallymesh_shard_evicted_events_total").await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_mistyped_share_costs_nothing_until_the_grace_is_over() {
     let clock = ForwardClock::new();
     let disk = Arc::new(TightDisk { free_bytes: Arc::new(AtomicU64::new(1 << 39)) });

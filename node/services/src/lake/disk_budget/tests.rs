@@ -60,6 +60,25 @@ async fn no_more_is_deleted_than_would_do_if_sweeps_worked() {
 }
 
 #[test]
+fn deletion_waits_for_moves_only_while_they_help() {
+    const MIB: u64 = 1 << 20;
+    // Each check finds this many MiB outside files, and in them.
+    let waits = |checks: &[(u64, u64)]| {
+        let disk = SimDisk::new();
+        disk.set_capacity(Some(100_000 * MIB));
+        let budget = DiskBudget::new(&Config::default(), Path::new("/data"), Arc::new(disk));
+        Vec::from_iter(checks.iter().map(|(outside, inside)| {
+            let mut shard = ShardStatus { is_open: true, ..ShardStatus::default() };
+            (shard.history.raw_bytes, shard.history.raw_here.bytes) = (outside * MIB, inside * MIB);
+            budget.makes_room_by_moving(&[shard])
+        }))
+    };
+    assert_eq!(waits(&[(60_000, 0), (30_000, 21_000), (8_000, 43_000)]), [true, true, false]);
+    assert_eq!(waits(&[(60_000, 0); 10])[6..], [true, true, false, false], "nothing moves");
+    assert_eq!(waits(&[(60_000, 51_000)]), [false], "the files alone are too large");
+}
+
+#[test]
 fn shards_keep_more_again_as_far_as_the_disk_has_room() {
     const MIB: u64 = 1 << 20;
     let (disk, mut config) = (SimDisk::new(), Config::default());
