@@ -1,7 +1,7 @@
 -- Distinct users and quantiles of any rows of the open tables, in ClickHouse 25.8 and later. Once: clickhouse-client --queries-file ops/lake/clickhouse.sql
 --
 --   SELECT country_code, sum(events), tm_distinct(users, users_hll) AS users, tm_quantile(bins, bin_counts, 0.95) AS p95
---   FROM tallymesh.`default.rollups_1h` WHERE metric = 'page_view' AND time >= '2026-01-01' GROUP BY country_code;
+--   FROM tallymesh.`default.rollups_1h` WHERE metric = 'page_view' AND NOT defined AND time >= '2026-01-01' GROUP BY country_code;
 
 -- A property of raw events as the API has it, from the JSON or else from its column:
 -- tm_text(page, properties, 'page'). If it has no column, pass NULL for that.
@@ -21,6 +21,16 @@ CREATE OR REPLACE FUNCTION tm_number AS (own, properties, name) -> ifNotFinite(c
   if(toTypeName(own) LIKE '%Float64%', accurateCastOrNull(own, 'Float64'), NULL),
   toFloat64OrNull(extract(coalesce(toString(own), tm_sent(properties, name), ''),
     '^\\s*([+-]?(?:\\d+\\.?\\d*|\\.\\d+)(?:[eE][+-]?\\d+)?)\\s*$'))), NULL);
+
+-- The API's count, min, max and avg of rows of rollups: tm_count(count), tm_min(value_min),
+-- tm_max(value_max), tm_avg(value_sum). To save space, a row has no `count` and no `value_weight`
+-- without weights, and no `value_min` and `value_max` if it has only one value. They also read
+-- events, value_count, value_sum and value_weight, so no alias may hide these.
+CREATE OR REPLACE FUNCTION tm_count AS own -> sum(coalesce(own, toFloat64(events)));
+CREATE OR REPLACE FUNCTION tm_min AS own -> minIf(coalesce(own, value_sum), value_count > 0);
+CREATE OR REPLACE FUNCTION tm_max AS own -> maxIf(coalesce(own, value_sum), value_count > 0);
+CREATE OR REPLACE FUNCTION tm_avg AS own ->
+  sum(own) / nullIf(sum(coalesce(value_weight, toFloat64(value_count))), 0);
 
 -- The value that a bin stands for, within 1 % of every value in it.
 CREATE OR REPLACE FUNCTION tm_value AS bin -> sign(bin) * pow(1.01 / 0.99, abs(bin) - 1 - 1037) * 1.01;
@@ -70,5 +80,4 @@ CREATE OR REPLACE FUNCTION tm_ranked AS (merged, known, smallest, largest, q) ->
   [least(1000000, greatest(1, intDiv(arraySum(merged.2), greatest(1, ifNull(known, 0)))))])[1];
 CREATE OR REPLACE FUNCTION tm_quantile AS (bins, counts, q) -> tm_ranked(
   sumMap(arrayConcat(bins, weighted_bins), tm_weights(counts, bin_weights)), sum(value_count),
-  minIf(coalesce(value_min, value_sum), value_count > 0),
-  maxIf(coalesce(value_max, value_sum), value_count > 0), q);
+  tm_min(value_min), tm_max(value_max), q);

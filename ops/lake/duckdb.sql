@@ -1,7 +1,7 @@
 -- Distinct users and quantiles of any rows of the open tables, in DuckDB 1.5.2 and later. Read it once a session: .read ops/lake/duckdb.sql
 --
 --   SELECT country_code, sum(events), tm_distinct(users, users_hll) AS users, tm_quantile(bins, bin_counts, 0.95) AS p95
---   FROM tallymesh.default.rollups_1h WHERE metric = 'page_view' AND time >= '2026-01-01' GROUP BY 1;
+--   FROM tallymesh.default.rollups_1h WHERE metric = 'page_view' AND NOT defined AND time >= '2026-01-01' GROUP BY 1;
 
 -- A property of raw events as the API has it, from the JSON or else from its column:
 -- tm_text(page, properties, 'page'). If it has no column, pass NULL for that.
@@ -25,6 +25,18 @@ CREATE OR REPLACE MACRO tm_number(own, properties, name) AS tm_finite(coalesce(
   CASE WHEN typeof(own) = 'DOUBLE' THEN try_cast(own AS DOUBLE) END,
   try_cast(regexp_extract(coalesce(own::VARCHAR, tm_sent(properties, name)),
     '^\s*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)\s*$', 1) AS DOUBLE)));
+
+-- The API's count, min, max and avg of rows of rollups: tm_count(count), tm_min(value_min),
+-- tm_max(value_max), tm_avg(value_sum). To save space, a row has no `count` and no `value_weight`
+-- without weights, and no `value_min` and `value_max` if it has only one value. They also read
+-- events, value_count, value_sum and value_weight, so no alias may hide these.
+-- With coalesce, DuckDB would look for those columns when it creates the macro.
+CREATE OR REPLACE MACRO tm_count(own) AS sum(CASE WHEN own IS NULL THEN events ELSE own END);
+CREATE OR REPLACE MACRO tm_or_sum(own) AS
+  CASE WHEN own IS NOT NULL THEN own WHEN value_count > 0 THEN value_sum END;
+CREATE OR REPLACE MACRO tm_min(own) AS min(tm_or_sum(own));
+CREATE OR REPLACE MACRO tm_max(own) AS max(tm_or_sum(own));
+CREATE OR REPLACE MACRO tm_avg(own) AS sum(own) / nullif(sum(coalesce(value_weight, value_count)), 0);
 
 -- The value that a bin stands for, within 1 % of every value in it.
 CREATE OR REPLACE MACRO tm_value(bin) AS sign(bin) * pow(1.01 / 0.99, abs(bin) - 1 - 1037) * 1.01;
@@ -82,7 +94,6 @@ CREATE OR REPLACE MACRO tm_ranked(pairs, low, high, total, width, q) AS CASE
   }), low, high) END;
 CREATE OR REPLACE MACRO tm_quantile(bins, counts, q) AS tm_ranked(
   list_concat(tm_pairs(bins, counts), tm_pairs(weighted_bins, bin_weights)),
-  min(coalesce(value_min, value_sum)) FILTER (value_count > 0),
-  max(coalesce(value_max, value_sum)) FILTER (value_count > 0),
+  tm_min(value_min), tm_max(value_max),
   tm_total(counts) + tm_total(bin_weights),
   least(1000000, greatest(1, (tm_total(counts) + tm_total(bin_weights)) // sum(value_count))), q);

@@ -6,7 +6,7 @@
     from tallymesh_lake import distinct, quantile
 
     catalog = load_catalog('tallymesh', type='rest', uri='http://127.0.0.1:7070/iceberg')
-    rows = catalog.load_table('default.rollups_1h').scan("metric = 'page_view'").to_arrow()
+    rows = catalog.load_table('default.rollups_1h').scan("metric = 'page_view' AND defined = false").to_arrow()
     distinct(rows), distinct(rows, 'sessions'), quantile(rows, 0.95)
 
 `rows` is a table of PyArrow. For a group, filter it: `rows.filter(field('country_code') == 'GB')`,

@@ -1,5 +1,5 @@
 //! Publishes the files of all shards as one table in the Apache Iceberg format, version 2, which
-//! many engines can read. This module does no I/O: [`Table::next`] returns the files to write.
+//! many engines can read. This module writes nothing: [`Table::next`] returns the files to write.
 //!
 //! Every publication is complete, so a new publisher needs nothing from earlier ones. There are no
 //! delete files: only the list of current files changes.
@@ -11,6 +11,7 @@ mod groups;
 #[cfg(test)]
 mod tests;
 
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -455,4 +456,12 @@ fn summary(parts: &[ShardPart], rows: u64, files: u64, bytes: u64) -> Map<String
         .map(|(name, total)| (name.to_owned(), Value::String(total)))
         .chain(parts.iter().map(of_shard))
         .collect()
+}
+
+/// An absolute path without `..` and empty segments, which some readers of tables refuse.
+pub fn plain_path(dir: &Path) -> PathBuf {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    // Only the file system knows where `..` leads after a symbolic link.
+    let goes_up = dir.components().any(|part| part == Component::ParentDir);
+    goes_up.then(|| dir.canonicalize().ok()).flatten().unwrap_or_else(|| dir.components().collect())
 }

@@ -456,10 +456,7 @@ impl Lake {
     pub fn location(&self, name: &str) -> String {
         let path = self.path(name);
         match &self.in_place {
-            Some(dir) => format!(
-                "file://{}/{path}",
-                std::path::absolute(dir).unwrap_or_else(|_| dir.clone()).display()
-            ),
+            Some(dir) => format!("file://{}/{path}", crate::iceberg::plain_path(dir).display()),
             None => format!("s3://{}/{path}", self.bucket()),
         }
     }

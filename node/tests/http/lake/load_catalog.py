@@ -1,9 +1,23 @@
 # Reads a node's tables with PyIceberg: load_catalog.py URL QUANTILE... Prints JSON.
 import json, sys
 
-from pyarrow.compute import field
+from pyarrow.compute import coalesce, field
 from pyiceberg.catalog import load_catalog
 from tallymesh_lake import distinct, quantile
+
+
+def plain(rows):
+    """Count, min, max and avg, by the formulas in ops/lake/README.md."""
+    def either(rows, *names):
+        return coalesce(*(rows[name].cast("double") for name in names)).to_pylist()
+
+    count, valued = sum(either(rows, "count", "events")), rows.filter(field("value_count") > 0)
+    if not len(valued):
+        return [count, None, None, None]
+    least, most = (either(valued, name, "value_sum") for name in ("value_min", "value_max"))
+    mean = sum(either(valued, "value_sum")) / sum(either(valued, "value_weight", "value_count"))
+    return [count, min(least), max(most), mean]
+
 
 url, *quantiles = sys.argv[1:]
 catalog = load_catalog("tallymesh", type="rest", uri=f"{url}/iceberg")
@@ -12,7 +26,7 @@ rollups = []
 for country in minutes["country_code"].unique().to_pylist():
     rows = minutes.filter(field("country_code") == country)
     counts = [sum(rows["events"].to_pylist()), distinct(rows)]
-    rollups.append([country, *counts, *(quantile(rows, float(q)) for q in quantiles)])
+    rollups.append([country, *counts, *(quantile(rows, float(q)) for q in quantiles), *plain(rows)])
 # With a filter, PyIceberg skips files by the bounds and partitions that the manifests give.
 later = "event = 'page_view' AND time >= '2026-01-02T00:00:00+00:00'"
 page_views = catalog.load_table("default.events").scan(later).to_arrow()

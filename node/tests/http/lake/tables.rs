@@ -17,6 +17,9 @@ use crate::http::harness::{
 
 /// Quantiles by their names in the API.
 const QUANTILES: [(&str, &str); 3] = [("p10", "0.1"), ("p95", "0.95"), ("p99.9", "0.999")];
+/// Aggregates whose macro has their name, each with its column.
+const PLAIN: [(&str, &str); 4] =
+    [("count", "count"), ("min", "value_min"), ("max", "value_max"), ("avg", "value_sum")];
 /// Two in each minute of ten days. With half as many, everything stays in memory.
 const PAGE_VIEWS: i64 = 28_800;
 /// More than a window lists, so that it has registers.
@@ -110,15 +113,18 @@ async fn filled() -> TestNode {
 fn by_country(table: &str) -> String {
     let quantiles = QUANTILES.map(|(_, q)| format!("tm_quantile(bins, bin_counts, {q})"));
     format!(
-        "SELECT country_code, sum(events), tm_distinct(users, users_hll), {} FROM {table} GROUP \
-         BY 1",
-        quantiles.join(", ")
+        "SELECT country_code, sum(events), tm_distinct(users, users_hll), {}, {} FROM {table} \
+         GROUP BY 1",
+        quantiles.join(", "),
+        PLAIN.map(|(name, column)| format!("tm_{name}({column})")).join(", ")
     )
 }
 
-/// Checks rows of country, events, users and [`QUANTILES`] against the node's answer.
+/// Checks rows of country, events, users, [`QUANTILES`] and [`PLAIN`] against the node's answer.
 async fn agrees(node: &TestNode, reader: &str, read: &Value) {
-    let names = [&["events", "users"][..], &QUANTILES.map(|(name, _)| name)].concat();
+    let names =
+        [&["events", "users"][..], &QUANTILES.map(|(name, _)| name), &PLAIN.map(|(name, _)| name)]
+            .concat();
     let asked = format!(
         "/v1/query?metric=*&from=2026-01-01&to=2026-01-11&group_by=country_code&agg={}",
         names.join(",")

@@ -176,3 +176,14 @@ async fn large_uploads_get_more_time_while_the_link_is_slow() {
     tokio::time::advance(std::time::Duration::from_secs(3_600)).await;
     assert!(!arrives(4).await);
 }
+
+#[test]
+fn locations_have_no_segments_that_readers_refuse() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let dir = dir.path().canonicalize().expect("exists");
+    std::fs::create_dir(dir.join("lake")).expect("created");
+    for written in ["lake/", ".//lake", "lake/../lake"] {
+        let plain = crate::iceberg::plain_path(&dir.join(written));
+        assert_eq!(plain.as_os_str(), dir.join("lake").as_os_str(), "{written}");
+    }
+}

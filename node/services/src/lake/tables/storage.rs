@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tallymesh_actors::ShardRouter;
+use tallymesh_lake::iceberg::plain_path;
 use tallymesh_protocol::hash::ShardId;
 use tallymesh_storage::disk::load_pages;
 use tallymesh_storage::disk::unless_missing;
@@ -39,8 +40,7 @@ pub fn folder(data_dir: &Path) -> PathBuf {
 impl TableStorage {
     pub fn new(history: Arc<History>, data_dir: &Path) -> Self {
         // Clients open files by these paths, whatever their working directory.
-        let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
-        Self { history, data_dir, put: Mutex::default() }
+        Self { history, data_dir: plain_path(data_dir), put: Mutex::default() }
     }
 
     /// Whether the tables are on this node's disk.
