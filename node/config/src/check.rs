@@ -17,6 +17,15 @@ use crate::tables::TableName;
 
 /// With less memory, history would be written to files that are too small to be efficient.
 const LAKE_MEMORY_MIN: ByteSize = ByteSize::mib(1);
+const AMAZON_CLASSES: [&str; 7] = [
+    "STANDARD",
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+    "GLACIER_IR",
+    "GLACIER",
+    "DEEP_ARCHIVE",
+];
 const EVENTS_PER_REQUEST_MAX: u32 = 1_000_000;
 const PERIOD_MAX: Period = Period::days(366);
 /// More replicas cost more than they add in safety.
@@ -54,9 +63,32 @@ impl Config {
         if let Some((key, _)) = shares.into_iter().find(|(_, share)| share.0 <= 0.0) {
             return invalid(key, "is 0%, which would delete nearly all data; 100% sets no limit");
         }
+        if self.lake.url.starts_with("~/") {
+            return invalid("lake.url", "begins with `~`, which only shells know; write the path");
+        }
+        self.check_storage_classes()?;
         between("lake.disk_grace", self.lake.disk_grace, Period::ZERO, PERIOD_MAX)?;
         at_least("lake.hot", self.lake.hot.0, LAKE_MEMORY_MIN.0)?;
         at_least("lake.raw", self.lake.raw.0, LAKE_MEMORY_MIN.0)
+    }
+
+    /// A mistake would otherwise show only when the first file is due, days later. Other stores than
+    /// Amazon's have classes of their own, so unknown names pass.
+    fn check_storage_classes(&self) -> Result<(), ConfigError> {
+        for (age, class) in &self.lake.storage_class {
+            let upper = class.to_ascii_uppercase();
+            let problem = if *age > Period::ZERO && *age < Period::hours(1) {
+                format!("has the age {age} (`m` means minutes); write months as days, such as 90d")
+            } else if class.is_empty() || !class.bytes().all(|byte| byte.is_ascii_graphic()) {
+                format!("has {class:?}, which is no class; write one such as STANDARD_IA")
+            } else if upper != *class && AMAZON_CLASSES.contains(&upper.as_str()) {
+                format!("has `{class}`; write {upper}")
+            } else {
+                continue;
+            };
+            return Err(ConfigError::Invalid { key: "lake.storage_class", problem });
+        }
+        Ok(())
     }
 
     /// Returns the open tables that are always kept up to date.

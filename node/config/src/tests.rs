@@ -115,6 +115,10 @@ fn impossible_values_are_refused_with_the_key_and_the_way_out() {
     for (assignment, key, hint) in [
         ("lake.disk_max=0%", "lake.disk_max", "100% sets no limit"),
         ("lake.journeys_max=0%", "lake.journeys_max", "100% sets no limit"),
+        ("lake.url=~/lake", "lake.url", "write the path"),
+        (r#"lake.storage_class={ 3m = "GLACIER" }"#, "lake.storage_class", "months as days"),
+        (r#"lake.storage_class={ 90d = "" }"#, "lake.storage_class", "no class"),
+        (r#"lake.storage_class={ 1y = "glacier" }"#, "lake.storage_class", "write GLACIER"),
         ("cluster.shards=0", "cluster.shards", "1 to 1024"),
         ("cluster.shards=24", "cluster.shards", "choose 16 or 32"),
         ("cluster.replication=3", "cluster.replication", "founded by 1 nodes"),

@@ -438,6 +438,10 @@ impl Cluster {
         if let Some(Store { place, failure: Some(why), .. }) = &self.history_store {
             troubles.push(format!("history cannot be written to {place}: {why}"));
         }
+        let mut tiers = self.shards.iter().filter_map(|shard| shard.tiers.as_ref());
+        if self.history_store.is_none() && tiers.any(|it| it.cold.bytes + it.cold.raw.bytes > 0) {
+            troubles.push("history is in a store, but this node has no lake.url".to_owned());
+        }
         troubles
     }
 

@@ -105,6 +105,16 @@ fn what_is_wrong_inside_a_node_is_trouble() {
 }
 
 #[test]
+fn history_in_a_store_that_the_node_lacks_is_trouble() {
+    let mut cluster = fleet(None, None);
+    cluster.metadata_leader = Some("n1".to_owned());
+    cluster.shards[0].tiers.get_or_insert_default().cold.raw.bytes = 1;
+    assert_eq!(cluster.troubles(), ["history is in a store, but this node has no lake.url"]);
+    cluster.history_store = Some(Store::default());
+    assert_eq!(cluster.troubles(), Vec::<String>::new());
+}
+
+#[test]
 fn copies_that_differ_are_trouble() {
     let mut cluster = fleet(None, None);
     cluster.metadata_leader = Some("n1".to_owned());
