@@ -403,3 +403,6 @@ fn value_filter<'q>(keys: &KeyTable, filter: &'q DimensionFilter) -> Option<Valu
 fn name_passes(filter: &DimensionFilter, name: &str) -> bool {
     filter.dimension != DimensionRef::EventName || filter.matches(Some(name))
 }
+
+#[cfg(test)]
+mod tests;

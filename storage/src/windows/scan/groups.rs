@@ -84,7 +84,7 @@ impl KeyGroups {
     }
 
     #[inline]
-    pub(super) fn get(&self, key: u32) -> u32 {
+    pub(crate) fn get(&self, key: u32) -> u32 {
         if let Some(groups) = &self.classes {
             return groups.classes.of(key).map_or(NO_GROUP, |class| groups.of(class));
         }
