@@ -1,5 +1,6 @@
 //! Health of this node's disk and log.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,10 +41,8 @@ impl LocalShards {
 
     /// How long a write of the log takes at present, going by the latest sync and the current write.
     pub fn sync_time(&self) -> Duration {
-        let (last, now) = (self.inner.log.last_sync(), self.inner.options.clock.monotonic());
-        let is_recent = now.saturating_sub(last.end) <= SYNC_AGE_MAX;
-        let took = if is_recent { last.end.saturating_sub(last.start) } else { Duration::ZERO };
-        took.max(self.log_at_work_for())
+        let now = self.inner.options.clock.monotonic();
+        length_if_recent(self.inner.log.last_sync(), now).max(self.log_at_work_for())
     }
 
     /// Whether the disk hangs, so that this node should lead no shard.
@@ -134,6 +133,11 @@ impl LocalShards {
     }
 }
 
+fn length_if_recent(sync: Range<Duration>, now: Duration) -> Duration {
+    let is_recent = now.saturating_sub(sync.end) <= SYNC_AGE_MAX;
+    if is_recent { sync.end.saturating_sub(sync.start) } else { Duration::ZERO }
+}
+
 fn growing_log(stats: &WalStats, log_bytes_max: u64) -> Option<String> {
     // Entries that can be carried forward have moved long before this.
     let bytes_max = log_bytes_max.saturating_mul(2);
@@ -162,6 +166,13 @@ mod tests {
     use tallymesh_storage::wal::GroupStats;
 
     use super::*;
+
+    #[test]
+    fn a_sync_that_stalled_is_forgotten_but_not_during_an_election() {
+        let seconds = Duration::from_secs;
+        let at = |now| length_if_recent(seconds(100)..seconds(103), seconds(now));
+        assert_eq!([at(103), at(139), at(163)], [seconds(3), seconds(3), Duration::ZERO]);
+    }
 
     #[test]
     fn a_long_log_is_only_blamed_on_damage_or_on_stopped_shards_with_old_entries() {
