@@ -39,6 +39,24 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
+/// Runs seeds with a changed plan, and asserts that all pass. Returns the number of snapshots that
+/// were installed.
+fn all_pass(change: fn(&mut Plan), seeds: u64) -> u64 {
+    let is_traced = number("TALLYMESH_SIM_TRACE", 0) > 0;
+    let options = Options { plan: Some(change), is_traced, ..Options::default() };
+    let (mut failed, mut installed) = (Vec::new(), 0);
+    run_all(number("TALLYMESH_SIM_FROM", 0), seeds, &options, |report| {
+        installed += report.stats.installed;
+        report.trace.iter().for_each(|line| println!("{line}"));
+        if !report.violations.is_empty() {
+            eprintln!("{}", report.failure());
+            failed.push(report.seed);
+        }
+    });
+    assert!(failed.is_empty(), "{failed:?}");
+    installed
+}
+
 #[test]
 fn nothing_is_lost_or_counted_twice_in_any_seed() {
     let (from, count) = (number("TALLYMESH_SIM_FROM", 0), number("TALLYMESH_SIM_SEEDS", SEEDS));
@@ -93,17 +111,7 @@ fn receivers_of_snapshots_that_never_answer_are_told_again() {
         plan.keeps_entries = false;
         plan.mute_install = 1_000;
     }
-    let options = Options { plan: Some(mute), ..Options::default() };
-    let (mut failed, mut installed) = (Vec::new(), 0);
-    run_all(number("TALLYMESH_SIM_FROM", 0), MUTE_SEEDS, &options, |report| {
-        installed += report.stats.installed;
-        if !report.violations.is_empty() {
-            eprintln!("{}", report.failure());
-            failed.push(report.seed);
-        }
-    });
-    assert!(failed.is_empty(), "{failed:?}");
-    assert!(installed > 0, "the seeds are about something");
+    assert!(all_pass(mute, MUTE_SEEDS) > 0, "the seeds are about something");
 }
 
 /// Each election takes many syncs, so on disks that stay slow it takes longer than the pause after
@@ -116,19 +124,7 @@ fn leaders_are_elected_while_each_sync_takes_a_second() {
         (plan.cut_after_vote, plan.cut_after_append, plan.cut_at_install) = (0, 0, 0);
         (plan.dropped, plan.mute_install) = (0, 0);
     }
-    let is_traced = number("TALLYMESH_SIM_TRACE", 0) > 0;
-    let options = Options { plan: Some(slow), is_traced, ..Options::default() };
-    let mut failed = Vec::new();
-    let (from, count) =
-        (number("TALLYMESH_SIM_FROM", 0), number("TALLYMESH_SIM_SEEDS", SLOW_SEEDS));
-    run_all(from, count, &options, |report| {
-        report.trace.iter().for_each(|line| println!("{line}"));
-        if !report.violations.is_empty() {
-            eprintln!("{}", report.failure());
-            failed.push(report.seed);
-        }
-    });
-    assert!(failed.is_empty(), "{failed:?}");
+    all_pass(slow, number("TALLYMESH_SIM_SEEDS", SLOW_SEEDS));
 }
 
 /// Enables only disk rollbacks, so that any data loss is a bug in the election.
@@ -141,22 +137,7 @@ fn set_back(plan: &mut Plan) {
 /// No acked event is lost when a disk is rolled back.
 #[test]
 fn what_one_disk_forgot_the_others_bring_back() {
-    let (from, count) =
-        (number("TALLYMESH_SIM_FROM", 0), number("TALLYMESH_SIM_SEEDS", SET_BACK_SEEDS));
-    let options = Options {
-        plan: Some(set_back),
-        is_traced: number("TALLYMESH_SIM_TRACE", 0) > 0,
-        ..Options::default()
-    };
-    let mut failed = Vec::new();
-    run_all(from, count, &options, |report| {
-        report.trace.iter().for_each(|line| println!("{line}"));
-        if !report.violations.is_empty() {
-            eprintln!("{}", report.failure());
-            failed.push(report.seed);
-        }
-    });
-    assert!(failed.is_empty(), "{failed:?}");
+    all_pass(set_back, number("TALLYMESH_SIM_SEEDS", SET_BACK_SEEDS));
 }
 
 #[test]
