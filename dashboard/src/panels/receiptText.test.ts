@@ -83,6 +83,13 @@ describe("the line under a panel", () => {
     ]);
   });
 
+  it("says that forgotten people are left out", () => {
+    const terms = (...all: Told[]) => sentences(all, "UTC", false).map((s) => s.term);
+    expect(terms(told())).not.toContain("Left out");
+    expect(terms(told(), told({ lacks_forgotten: true }))).toContain("Left out");
+    expect(line([told({ lacks_forgotten: true })])).toContain("without forgotten people");
+  });
+
   it("is as good as the worst answer of the panel", () => {
     const partial = told({ complete: false, shards: { asked: 16, answered: 14 }, took_ms: 9 });
     for (const several of [

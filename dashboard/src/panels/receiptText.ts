@@ -50,6 +50,8 @@ const gapsOf = (told: Told[]) => [
 
 const uncountedOf = (told: Told[]) => told.flatMap((t) => t.receipt.uncounted ?? []);
 
+const lacksForgotten = (told: Told[]) => told.some((t) => t.receipt.lacks_forgotten);
+
 const lostOf = (told: Told[]) => told.flatMap((t) => t.receipt.lost ?? []);
 
 export function lostInWords(lost: NonNullable<Receipt["lost"]>, tz: string): string {
@@ -80,6 +82,7 @@ export function line(told: Told[]): string {
     ...(gapsOf(told).length > 0 ? ["some is archived"] : []),
     ...(uncountedOf(told).length > 0 ? ["some was never counted"] : []),
     ...(lostOf(told).length > 0 ? ["data was lost"] : []),
+    ...(lacksForgotten(told) ? ["without forgotten people"] : []),
     `${answered} of ${count(asked, "shard")}`,
     ...rounded,
     ...(told.some((t) => t.receipt.rounded) ? ["range rounded"] : []),
@@ -184,6 +187,9 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
     keptOf(told) < 1
       ? "Every event of that time that sampling kept"
       : "Every acknowledged event of that time";
+  const forgotten = lacksForgotten(told)
+    ? ["Events of people who were forgotten. Metrics still count them, so those can be higher."]
+    : [];
   const counted = isPartial(told)
     ? whyPartial(told)
     : `${asked === 1 ? "The only shard" : `All ${asked} shards`} answered. ${included} is in it, once.`;
@@ -204,6 +210,7 @@ export function sentences(told: Told[], tz: string, isLive: boolean): Said[] {
     ...expired,
     ...archived,
     ...[...new Set(uncounted)].map((text) => ({ term: "Not counted", text })),
+    ...forgotten.map((text) => ({ term: "Left out", text })),
     ...[...new Set(lost)].map((text) => ({ term: "Lost", text })),
     { term: "Exactness", text: exact.join(" ") },
     { term: "Freshness", text: fresh },

@@ -309,3 +309,18 @@ async fn no_route_tells_a_key_more_than_it_is_narrowed_to() {
     ];
     assert_eq!(told_to_admin.iter().map(String::as_str).collect::<Vec<_>>(), told);
 }
+
+/// The hint comes from raw events, which such a key may not read. The answer that it gets instead
+/// must not reach other callers through the cache.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restricted_key_gets_no_hint_about_properties_of_events() {
+    let node = TestNode::start().await;
+    node.post_json("/v1/events", &json!({"event": "open", "properties": {"country": "US"}})).await;
+    let admin = made(&node, None, json!({"scopes": ["admin"]})).await;
+    let key = made(&node, Some(&admin), json!({"scopes": ["query"], "metrics": ["open"]})).await;
+    let path = "/v1/query?metric=open&range=1h&group_by=country&cache=on";
+    for (key, status) in [(&key, 200), (&admin, 422), (&key, 200)] {
+        let got = answer(node.request(Method::GET, path).bearer_auth(key)).await;
+        assert_eq!(got.status, status, "{got:?}");
+    }
+}

@@ -5445,7 +5445,7 @@ export interface components {
             /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
             group_by?: string[] | string;
             /**
-             * @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`.
+             * @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula` and with `exact`, which have no pages and are truncated at `limit`.
              * @default 1000
              */
             limit: number;
@@ -5588,6 +5588,12 @@ export interface components {
              *     one, begins earlier and the result is incomplete for that reason.
              */
             kept_since?: string;
+            /**
+             * @description Whether the result was read from raw events or journey rows, and people were forgotten who
+             *     may have had some in the range. Metrics still count those events, so their numbers can be
+             *     higher. Absent if false.
+             */
+            lacks_forgotten?: boolean;
             late_open: components["schemas"]["LateOpen"] | null;
             /**
              * @description The time in which events may be missing, because data was lost for good
@@ -8292,7 +8298,7 @@ export interface operations {
                 from?: string;
                 /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula` and with `exact`, which have no pages and are truncated at `limit`. */
                 limit?: number;
                 /** @description Name of a metric. The response contains a single value, or one value per group, largest first. Plural names resolve to their singular form. Without `name`, the response contains the node's own metrics in Prometheus format. */
                 name?: string;
@@ -23624,7 +23630,7 @@ export interface operations {
                 from?: string;
                 /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula` and with `exact`, which have no pages and are truncated at `limit`. */
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;
@@ -24055,7 +24061,7 @@ export interface operations {
                 from?: string;
                 /** @description Dimensions to group by, including `event` and any event property. If no metric has the dimension, the query reads raw events, which works only within their retention period (`retention.raw`). Escape a comma in a name as `\,`. */
                 group_by?: string[];
-                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula`, which has no pages and is truncated at `limit`. */
+                /** @description Maximum number of rows. If there are more, the response includes a `cursor`. With tabular formats (`format`) or `top`, all rows are returned by default. So are those of a `formula` and with `exact`, which have no pages and are truncated at `limit`. */
                 limit?: number;
                 /** @description Name of an event or a defined metric, or `*` for all events. Required, unless there is a `formula`. */
                 metric?: string;

@@ -209,7 +209,10 @@ async fn csv(client: &Client, args: &QueryArgs) -> Result<(), CliError> {
         let receipt = receipt.and_then(|text| serde_json::from_str::<Receipt>(&text).ok());
         // Each page has its own receipt: a shard may fail, or a percentile be further off.
         if let Some(receipt) = receipt
-            && (!receipt.complete || receipt.rounded || receipt.other_share > 0.0)
+            && (!receipt.complete
+                || receipt.rounded
+                || receipt.other_share > 0.0
+                || receipt.lacks_forgotten)
         {
             eprintln!("{}", footer(&receipt));
         }
@@ -389,6 +392,9 @@ fn footer(receipt: &Receipt) -> String {
         parts.push("ROUNDED: finer windows are no longer kept".to_owned());
     }
     parts.push(receipt.warning().unwrap_or_else(|| "complete".to_owned()));
+    if receipt.lacks_forgotten {
+        parts.push("without forgotten people".to_owned());
+    }
     parts.push(format!("grain {}", receipt.grain));
     for (label, error) in receipt.error.iter().filter(|(_, e)| **e > 0.0) {
         let digits = if *error < 0.001 { 3 } else { 1 };

@@ -54,11 +54,7 @@ impl QueryService {
         if !query.figures().iter().any(is_doubtful) {
             return Ok(());
         }
-        let prepared = self.prepare(caller, query.clone(), self.now_ms())?;
-        let timeout = self.timeout_of(&prepared);
-        let question = (QueryKind::Metric, prepared.clone() as Arc<dyn Display + Send + Sync>);
-        let check = |run: Run| async move { run.check_typos(&prepared).await };
-        self.start(caller, question, timeout, check).await
+        self.check(caller, query, |_| Vec::new()).await
     }
 
     /// Checks all names in a query that is to be kept as a metric, without answering it.
@@ -71,12 +67,22 @@ impl QueryService {
         caller: &Caller,
         query: &MetricQuery,
     ) -> Result<(), Problem> {
+        self.check(caller, query, |prepared| doubtful_names(prepared, &[])).await
+    }
+
+    /// Checks a query for typos, and then the names that `doubtful` returns.
+    async fn check(
+        &self,
+        caller: &Caller,
+        query: &MetricQuery,
+        doubtful: fn(&PreparedQuery) -> Vec<(&'static str, &String)>,
+    ) -> Result<(), Problem> {
         let prepared = self.prepare(caller, query.clone(), self.now_ms())?;
         let timeout = self.timeout_of(&prepared);
         let question = (QueryKind::Metric, prepared.clone() as Arc<dyn Display + Send + Sync>);
-        let check = |run: Run| async move {
+        let check = move |run: Run| async move {
             run.check_typos(&prepared).await?;
-            run.check_doubtful(&prepared, doubtful_names(&prepared, &[])).await
+            run.check_doubtful(&prepared, doubtful(&prepared)).await
         };
         self.start(caller, question, timeout, check).await
     }

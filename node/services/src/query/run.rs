@@ -112,8 +112,19 @@ impl Run {
         answer.receipt.complete &= uncounted.is_empty()
             && !ranges_of(prepared).any(|(_, range)| self.lacks_profiles(range));
         answer.receipt.uncounted = uncounted;
+        answer.receipt.lacks_forgotten = self.lacks_forgotten(prepared, &answer.receipt.sources);
         self.backdate(prepared, &mut answer.receipt);
         Ok(answer)
+    }
+
+    /// See [`tallymesh_protocol::query::answer::Receipt::lacks_forgotten`].
+    fn lacks_forgotten(&self, prepared: &Arc<PreparedQuery>, sources: &[String]) -> bool {
+        if !sources.iter().any(|source| matches!(source.as_str(), "raw" | "rows")) {
+            return false;
+        }
+        let until_ms = self.forgotten_until_ms();
+        ranges_of(prepared)
+            .any(|(part, range)| part.reads_events() && Some(range.reads().from_ms) < until_ms)
     }
 
     /// The times that a query reads of defined metrics, and that these have not counted.

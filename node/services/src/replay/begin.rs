@@ -182,7 +182,7 @@ pub async fn define_with_past(
     if known.as_ref().is_some_and(|known| !known.counts_like(definition)) {
         return Err(bad(
             "as",
-            format!("there is another metric `{}`: choose a name with `as`", definition.name),
+            format!("there is another metric `{}`: choose a different name", definition.name),
         ));
     }
     let is_new = known.is_none();

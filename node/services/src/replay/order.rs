@@ -25,8 +25,8 @@ pub use self::room::{BACK_KEPT_MAX, check_queue};
 pub use self::set_back::repeat;
 pub(crate) use self::store::SKEW_MS_MAX;
 pub use self::store::{
-    add_to, all, begin, ended_lately, find, is_incomplete, remove, resume, running, running_by_now,
-    update, update_as,
+    add_to, all, begin, ended_lately, find, is_incomplete, last_forgotten_ms, remove, resume,
+    running, running_by_now, update, update_as,
 };
 pub(super) use self::store::{everywhere, people_left};
 use super::days::LeftOut;

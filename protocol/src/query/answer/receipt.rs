@@ -108,6 +108,12 @@ pub struct Receipt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub lost: Option<Lost>,
+    /// Whether the result was read from raw events or journey rows, and people were forgotten who
+    /// may have had some in the range. Metrics still count those events, so their numbers can be
+    /// higher. Absent if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub lacks_forgotten: bool,
     /// Event time up to which all on-time events have been counted. It never moves backwards. Null
     /// if no event has ever arrived.
     #[schema(required, format = DateTime)]
@@ -291,6 +297,7 @@ impl Receipt {
             complete: self.complete && second.complete,
             lacks_only_gaps: false,
             lacks_share: self.lacks_share || second.lacks_share,
+            lacks_forgotten: self.lacks_forgotten || second.lacks_forgotten,
             rounded: self.rounded || second.rounded,
             shards: if self.shards.answered < second.shards.answered {
                 self.shards

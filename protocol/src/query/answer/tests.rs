@@ -17,6 +17,7 @@ fn receipt(
         late_open: None,
         lacks_only_gaps: false,
         lacks_share: false,
+        lacks_forgotten: false,
         watermark: Some(watermark.to_owned()),
         freshness_ms,
         error: BTreeMap::new(),

@@ -280,6 +280,7 @@ impl PreparedQuery {
                 complete: is_whole_but_gaps && gaps.is_empty(),
                 lacks_only_gaps: is_whole_but_gaps && !gaps.is_empty(),
                 lacks_share: false,
+                lacks_forgotten: false,
                 from: rfc3339(range.from_ms),
                 to: rfc3339(range.to_ms),
                 rounded: self.current.plan.rounded

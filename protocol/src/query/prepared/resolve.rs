@@ -262,6 +262,10 @@ pub fn metric_for(
         );
         return Err(refused(field, detail));
     }
+    if query.filters.iter().any(Filter::is_on_event_id) {
+        let detail = "a metric cannot filter by `event_id`: only queries of events can";
+        return Err(refused("filter", detail.to_owned()));
+    }
     let mut wanted = with_dimensions(query, definitions);
     if wanted.event == [UNNAMED] {
         let detail =

@@ -245,9 +245,11 @@ impl MetricQuery {
             ));
         }
         let format = choice(params, FORMAT, &formats)?.unwrap_or(self.format);
-        // Raise the default limit where paging is not useful: for downloads, formulas, and the few
-        // groups of `top`.
-        let is_whole = top.is_some() || self.formula.is_some() || format != ResponseFormat::Json;
+        let exact = choice(params, "exact", &[("0", false), ("1", true)])?.unwrap_or(self.exact);
+        // Raise the default limit where there are no pages: for downloads, formulas, exact counts,
+        // and the few groups of `top`.
+        let is_whole =
+            top.is_some() || self.formula.is_some() || exact || format != ResponseFormat::Json;
         let limit = if is_whole && self.limit == ROWS_DEFAULT { ROWS_MAX } else { self.limit };
         let (aggregates, value, users_of) = params
             .get("agg")
@@ -284,7 +286,7 @@ impl MetricQuery {
                 &[("none", Fill::None), ("zero", Fill::Zero), ("null", Fill::Null)],
             )?
             .unwrap_or(self.fill),
-            exact: choice(params, "exact", &[("0", false), ("1", true)])?.unwrap_or(self.exact),
+            exact,
             compare: params
                 .get("compare")
                 .map(|text| Compare::parse(text, &self.zone))

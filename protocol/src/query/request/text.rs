@@ -19,8 +19,8 @@ impl MetricQuery {
         if self.partial == Partial::Fail && self.refuses_gaps {
             put(&mut out, "partial", "fail");
         }
-        let as_if_unsaid =
-            if self.top.is_some() || self.formula.is_some() { ROWS_MAX } else { ROWS_DEFAULT };
+        let is_whole = self.top.is_some() || self.formula.is_some() || self.exact;
+        let as_if_unsaid = if is_whole { ROWS_MAX } else { ROWS_DEFAULT };
         if self.limit != as_if_unsaid {
             put(&mut out, "limit", &self.limit.to_string());
         }

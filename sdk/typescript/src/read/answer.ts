@@ -32,6 +32,8 @@ export interface Receipt extends Covered {
   uncounted?: (Covered & { metric: string; backfill: string })[] | undefined;
   /** The time in which events may be missing, because data was lost for good. */
   lost?: Covered | undefined;
+  /** Set if raw events were read, and those of forgotten people may be missing. Metrics count them. */
+  lacks_forgotten?: boolean | undefined;
   watermark: string | null;
   /** Windows before the watermark that late events have opened again. */
   late_open?: { windows: number; oldest: string } | null | undefined;

@@ -144,7 +144,7 @@ pub fn described(name: &str) -> (&'static str, Value) {
         "limit" => (
             "Maximum number of rows. If there are more, the response includes a `cursor`. With \
              tabular formats (`format`) or `top`, all rows are returned by default. So are those \
-             of a `formula`, which has no pages and is truncated at `limit`.",
+             of a `formula` and with `exact`, which have no pages and are truncated at `limit`.",
             json!({"type": "integer", "minimum": 1, "maximum": ROWS_MAX, "default": ROWS_DEFAULT}),
         ),
         "cursor" => (

@@ -82,6 +82,7 @@ fn the_footer_shouts_when_something_is_missing() {
         late_open: None,
         lacks_only_gaps: false,
         lacks_share: false,
+        lacks_forgotten: false,
         watermark: None,
         freshness_ms: 0,
         error: BTreeMap::from([("p95".to_owned(), 0.01), ("users".to_owned(), 0.0)]),
@@ -97,6 +98,8 @@ fn the_footer_shouts_when_something_is_missing() {
         took_ms: 2,
     };
     assert_eq!(footer(&receipt), "a to b · complete · grain 1h · p95 ±1.0 % · 2 ms");
+    let told = footer(&Receipt { lacks_forgotten: true, ..receipt.clone() });
+    assert!(told.contains(" · complete · without forgotten people · "), "{told}");
     receipt.error.insert("users".to_owned(), 0.000_04);
     assert!(footer(&receipt).contains(" · users ±0.004 % · "), "{}", footer(&receipt));
     receipt.error.insert("p95".to_owned(), 1.0);

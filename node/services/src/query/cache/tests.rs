@@ -58,6 +58,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         late_open: None,
         lacks_only_gaps: false,
         lacks_share: false,
+        lacks_forgotten: false,
         watermark: None,
         freshness_ms: 3,
         error: Default::default(),

@@ -231,6 +231,7 @@ fn promises_the_same(one: &Receipt, other: &Receipt) -> bool {
         && one.archived == other.archived
         && one.uncounted == other.uncounted
         && one.lost == other.lost
+        && one.lacks_forgotten == other.lacks_forgotten
         && one.error == other.error
         && one.sampled == other.sampled
         && one.other_share == other.other_share

@@ -32,16 +32,25 @@ impl Run {
         // Lost events that were sent again have a later arrival, whatever their own time.
         receipt.complete &= !Doubts::about_arrivals(agreed.state(), as_of_ms)
             && !agreed.losses().values().any(|loss| loss.arrivals().contains(&as_of_ms));
+        // Their events stay counted, so it does not matter whether they were forgotten by then.
+        let forgotten_until_ms = self.forgotten_until_ms();
         let orders = order::all(agreed.state(), &self.caller.tenant);
         let doubts = Doubts::of(agreed.state(), &self.caller.tenant);
         for (part, range) in ranges_of(prepared) {
             let MetricSelector::Events(read) = &range.shard_query.metric else { continue };
             let times = range.reads().from_ms..range.reads().to_ms;
             let metric = part.query.metric.as_str();
-            receipt.complete &= !self.was_redefined(&part.query, &times, as_of_ms)
+            receipt.complete &= forgotten_until_ms.is_none_or(|until_ms| until_ms <= times.start)
+                && !self.was_redefined(&part.query, &times, as_of_ms)
                 && !self.is_doubted(&doubts, metric, &times, as_of_ms)
                 && !orders.iter().any(|of| self.has_deleted(of, metric, read, &times, as_of_ms));
         }
+    }
+
+    /// A time after that of every event of a forgotten person. `None` if nobody was forgotten.
+    pub(super) fn forgotten_until_ms(&self) -> Option<i64> {
+        let last_ms = order::last_forgotten_ms(self.service.agreed().state(), &self.caller.tenant)?;
+        Some(self.latest_date_ms(last_ms))
     }
 
     /// Whether an order may have deleted events of these times that still counted at `as_of_ms`.
@@ -53,11 +62,9 @@ impl Run {
         times: &Range<i64>,
         as_of_ms: i64,
     ) -> bool {
-        let Some(back) = &order.back else { return false };
-        if !back.people.is_empty() {
-            // Their events stay counted, so it does not matter whether they were forgotten by then.
-            return times.start < self.latest_date_ms(order.reaches_ms());
-        }
+        let Some(back) = order.back.as_ref().filter(|back| back.people.is_empty()) else {
+            return false;
+        };
         let is_read = |name: &str| read.names.as_ref().is_none_or(|names| names.contains(name));
         let ended_ms = order.ended_ms.unwrap_or(i64::MAX);
         let stays = back.stays.iter().any(|name| name == metric);
@@ -71,8 +78,7 @@ impl Run {
     /// Like [`Self::has_deleted`], for the orders that are no longer listed.
     fn is_doubted(&self, doubts: &Doubts, metric: &str, times: &Range<i64>, as_of_ms: i64) -> bool {
         let stays = doubts.stays.get(metric);
-        doubts.forgotten_ms.is_some_and(|last_ms| times.start < self.latest_date_ms(last_ms))
-            || doubts.deleted.is_some_and(|deleted| was_yet_to_go(deleted, times, as_of_ms))
+        doubts.deleted.is_some_and(|deleted| was_yet_to_go(deleted, times, as_of_ms))
             || stays.is_some_and(|&deleted| self.went_on_counting(metric, deleted, times, as_of_ms))
     }
 

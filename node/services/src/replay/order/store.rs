@@ -47,6 +47,15 @@ pub fn all(state: &MetaState, tenant: &Tenant) -> Vec<Order> {
         .collect()
 }
 
+/// The last arrival within reach of a tenant's requests to forget people, UTC milliseconds. Every
+/// query of raw events asks for it, so no order is copied.
+pub fn last_forgotten_ms(state: &MetaState, tenant: &Tenant) -> Option<i64> {
+    let documents = state.documents.of(tenant.as_str(), REPLAYS);
+    let orders = documents.filter_map(|(_, document)| document.parsed::<Order>());
+    let listed = orders.filter(|order| !order.people().is_empty()).map(|order| order.reaches_ms());
+    listed.chain(Doubts::of(state, tenant).forgotten_ms).max()
+}
+
 pub(in crate::replay) fn everywhere(state: &MetaState) -> impl Iterator<Item = (Tenant, Order)> {
     with_versions(state).map(|(tenant, _, order)| (tenant, order))
 }

@@ -18,6 +18,29 @@ async fn a_placeholder_for_a_missing_id_is_not_forgotten_like_a_person() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_answer_that_lacks_forgotten_people_says_so() {
+    let node = TestNode::start().await;
+    let buy = |user| json!({"event": "buy", "user_id": user, "plan": "pro"});
+    assert_eq!(send(&node, None, &json!(["ada", "ada", "ada", "bob"].map(buy))).await, 4);
+    let asked = async |query: &str| {
+        let got = node.get(&format!("/v1/query?{query}")).await.body;
+        let values = &got["data"][0]["values"];
+        (
+            values["value"].as_f64().or(values["count"].as_f64()),
+            got["receipt"]["lacks_forgotten"] == true,
+        )
+    };
+    let by_plan = "metric=buy&range=1h&group_by=plan";
+    assert_eq!(asked(by_plan).await, (Some(4.0), false));
+    node.take_back("/v1/events/forget", json!({"users": ["ada"]})).await;
+    assert_eq!(asked(by_plan).await, (Some(1.0), true));
+    assert_eq!(asked("formula=buy{plan:pro}/buy&range=1h").await, (Some(0.25), true));
+    assert_eq!(asked("metric=buy&range=1h").await, (Some(4.0), false));
+    let later = "metric=buy&from=2090-01-01&to=2090-01-02&group_by=plan";
+    assert_eq!(asked(later).await, (None, false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_person_cannot_be_forgotten_for_a_time_only() {
     let words = ["events", "delete", "--user", "ada", "--to", "2026-01-01", "--yes"];
     let (code, said) = run_command(&words, "http://127.0.0.1:9").await;

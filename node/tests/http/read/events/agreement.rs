@@ -183,6 +183,7 @@ async fn a_query_that_is_refused_for_a_typo_cannot_be_kept_either() {
         let got = keep(query).await;
         assert_eq!((got.status, got.body["did_you_mean"].as_str()), (422, Some(meant)), "{got:?}");
     }
+    assert_eq!(keep("group_by=plan&filter=event_id:42").await.problem(), (422, "bad_parameter"));
     assert!(keep("group_by=plan&filter=!internal:true").await.is_ok());
 }
 
@@ -195,4 +196,25 @@ async fn no_two_columns_of_csv_have_one_name() {
     let csv = node.request(Method::GET, path).send().await.expect("answered").text().await;
     let csv = csv.expect("a text");
     assert_eq!(csv.lines().next(), Some("time,properties.time,lane,properties.count,count"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exact_count_has_every_minute_of_a_day() {
+    let node = TestNode::start_with(|config| config.cluster.shards = 1).await;
+    let now_ms = node.node().app().now_ms();
+    let view = |ago| json!({"event": "view", "user_id": "ada", "timestamp": now_ms - ago * 60_000});
+    send(&node, (0..1_400i64).map(view)).await;
+    let got = node.get("/v1/query?metric=view&agg=users&exact=1&step=1m&range=24h").await.body;
+    assert_eq!(got["data"].as_array().map(Vec::len), Some(1_400), "{}", got["receipt"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_aggregate_is_about_the_field_that_it_names() {
+    let node = TestNode::start().await;
+    send(&node, [1, 2, 3].map(|value| json!({"event": "buy", "user_id": "ada", "value": value})))
+        .await;
+    for (agg, value) in [("users(value)", 3), ("users(user_id)", 1), ("sum(value)", 6)] {
+        assert_eq!(rows(&node, &format!("metric=buy&agg={agg}")).await, json!([[null, value]]));
+    }
+    assert_eq!(rows(&node, "metric=buy&agg=max(user_id)").await, json!([[null, null]]));
 }

@@ -70,7 +70,10 @@ impl Aggregate {
                 Err(bad("agg", format!("`{name}` counts events, not a field: write `{name}`")))
             }
             // The default fields can be named explicitly.
-            (_, field) => Ok(field.filter(|field| !matches!(field.as_str(), "value" | "user_id"))),
+            (_, field) => {
+                let default = if self.is_of_users() { "user_id" } else { "value" };
+                Ok(field.filter(|field| field != default))
+            }
         }
     }
 }

@@ -66,6 +66,7 @@ impl Source for Fake {
                 late_open: None,
                 lacks_only_gaps: false,
                 lacks_share: false,
+                lacks_forgotten: false,
                 watermark: None,
                 freshness_ms: 0,
                 error: BTreeMap::new(),

@@ -17,6 +17,7 @@ fn receipt(answered: u32, watermark: u32) -> Receipt {
         late_open: None,
         lacks_only_gaps: false,
         lacks_share: false,
+        lacks_forgotten: false,
         watermark: Some(format!("2026-01-01T00:00:{watermark:02}Z")),
         freshness_ms: u64::from(watermark),
         error: BTreeMap::new(),
