@@ -94,6 +94,12 @@ struct Which {
     /// End of the range, exclusive [default: now]
     #[arg(long, value_name = "TIME", requires = "from", allow_hyphen_values = true)]
     to: Option<String>,
+    /// Time zone for dates and for ranges such as `today`, as in Europe/Berlin [default: UTC]
+    #[arg(long, value_name = "ZONE")]
+    tz: Option<String>,
+    /// What to do if a shard does not respond: fail, or allow partial results
+    #[arg(long, value_name = "HOW")]
+    partial: Option<String>,
     /// Filter: dimension:value, dimension:a|b, !dimension:value, dimension: (null); repeatable, and
     /// all must match
     #[arg(long, value_name = "FILTER")]
@@ -157,6 +163,8 @@ fn params(which: &Which, of: Option<(&'static str, String)>) -> Vec<(String, Str
         ("range", &which.range),
         ("from", &which.from),
         ("to", &which.to),
+        ("tz", &which.tz),
+        ("partial", &which.partial),
         ("search", &which.search),
     ];
     let single = single.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)));
@@ -213,7 +221,9 @@ fn as_line(event: &EventRecord, format: Format, with_colour: bool) -> Result<Str
     let json = serde_json::to_string(event).map_err(|e| CliError::Failed(e.to_string()))?;
     Ok(match format {
         Format::Json => json + "\n",
-        Format::Table => event_text::for_people(&json, with_colour) + "\n",
+        Format::Table => {
+            event_text::for_people(&json, event_text::Widths::WHOLE, with_colour) + "\n"
+        }
         Format::Csv => event_text::as_csv(&json),
     })
 }
@@ -234,7 +244,7 @@ impl Person {
         // Apps set both the source and the device type to `mobile`.
         device.dedup();
         self.devices.extend((!device.is_empty()).then(|| device.join(" ")));
-        self.errors += u64::from(event.event.contains("error"));
+        self.errors += u64::from(event_text::is_error(&event.event));
     }
 
     /// The summary in one line; empty if there is nothing to report.
@@ -260,6 +270,7 @@ fn footer(shown: u64, has_more: bool, receipt: &EventsReceipt) -> String {
         (0, _) => "no events match".to_owned(),
         (1, false) => "1 event".to_owned(),
         (shown, false) => format!("{shown} events"),
+        (1, true) => "the newest event; raise --limit to see more".to_owned(),
         (shown, true) => format!("the newest {shown} events; raise --limit to see more"),
     }];
     parts.push(format!("{} to {}", receipt.from, receipt.to));

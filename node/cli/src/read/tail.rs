@@ -127,7 +127,12 @@ async fn show(
                     match args.format {
                         TailFormat::Json => text.extend([frame.data.as_str(), "\n"]),
                         TailFormat::Table => text.extend([
-                            event_text::for_people(&frame.data, is_terminal).as_str(),
+                            event_text::for_people(
+                                &frame.data,
+                                event_text::Widths::GLANCE,
+                                is_terminal,
+                            )
+                            .as_str(),
                             "\n",
                         ]),
                         TailFormat::Csv => text.push_str(&event_text::as_csv(&frame.data)),

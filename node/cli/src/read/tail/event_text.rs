@@ -15,10 +15,18 @@ const RED: &str = "\x1b[31m";
 const GREEN: &str = "\x1b[32m";
 const RESET: &str = "\x1b[0m";
 
-/// How much of the properties is shown, in characters.
-const PROPERTIES_CHARS_MAX: usize = 100;
-/// How much of a user or session id is shown, in characters.
-const IDENTITY_CHARS_MAX: usize = 12;
+/// How much of an event's id and properties is shown, in characters.
+#[derive(Clone, Copy)]
+pub struct Widths {
+    identity: usize,
+    properties: usize,
+}
+
+impl Widths {
+    /// For events that scroll by.
+    pub const GLANCE: Self = Self { identity: 12, properties: 100 };
+    pub const WHOLE: Self = Self { identity: usize::MAX, properties: usize::MAX };
+}
 
 /// The columns of CSV output.
 const COLUMNS: [&str; 12] = [
@@ -59,7 +67,7 @@ fn members(json: &str) -> BTreeMap<String, &RawValue> {
 
 /// Formats an event as one line, with colours on a terminal. Control characters are removed, so
 /// that events cannot manipulate the terminal.
-pub fn for_people(json: &str, with_colour: bool) -> String {
+pub fn for_people(json: &str, widths: Widths, with_colour: bool) -> String {
     let Ok(event) = serde_json::from_str::<Value>(json) else {
         return printable(json);
     };
@@ -72,15 +80,16 @@ pub fn for_people(json: &str, with_colour: bool) -> String {
     let place = ["source", "device_type", "country_code"]
         .map(|f| text(&[f]).unwrap_or_else(|| "–".to_owned()))
         .join(" ");
-    let who = text(&["user_id", "anonymous_id", "session_id"])
-        .map_or_else(|| "–".to_owned(), |id| shortened(&id, IDENTITY_CHARS_MAX));
+    let who = text(&["user_id", "anonymous_id"])
+        .or_else(|| text(&["session_id"]).map(|id| format!("session:{id}")))
+        .map_or_else(|| "–".to_owned(), |id| shortened(&id, widths.identity));
     let value = event["value"].as_f64().map(|v| format!(" value={v}")).unwrap_or_default();
     let properties = members(members(json).get("properties").map_or("", |object| object.get()));
     let properties: String = properties
         .iter()
         .map(|(name, value)| printable(&format!(" {name}={}", plain(value.get()))))
         .collect();
-    let properties = shortened(&properties, PROPERTIES_CHARS_MAX);
+    let properties = shortened(&properties, widths.properties);
     let [dim, bold, reset] = if with_colour { [DIM, colour_of(&name), RESET] } else { [""; 3] };
     let time = time.unwrap_or_default();
     format!(
@@ -89,8 +98,17 @@ pub fn for_people(json: &str, with_colour: bool) -> String {
     )
 }
 
+/// Whether an event name has a word that begins with `error` or `exception`, as `$exception` and
+/// `PaymentError` do, but not `terror`.
+pub fn is_error(name: &str) -> bool {
+    let mut words = name.split(|c: char| !c.is_ascii_alphabetic()).map(str::to_ascii_lowercase);
+    name.contains("Error")
+        || name.contains("Exception")
+        || words.any(|word| word.starts_with("error") || word.starts_with("exception"))
+}
+
 fn colour_of(name: &str) -> &'static str {
-    if name.contains("error") || name.contains("fail") {
+    if is_error(name) || name.contains("fail") {
         RED
     } else if name.contains("purchase") || name.contains("signup") {
         GREEN
@@ -124,6 +142,24 @@ pub fn skipped_events(data: &str) -> String {
 mod tests {
     use super::*;
 
+    fn for_people(json: &str, with_colour: bool) -> String {
+        super::for_people(json, Widths::GLANCE, with_colour)
+    }
+
+    #[test]
+    fn errors_are_recognised_by_a_word_of_their_name() {
+        let errors = ["error_occurred", "Error", "HTTPError", "$exception", "JS ERROR"];
+        assert!(errors.into_iter().all(is_error) && !is_error("mirror_terror_movie"));
+    }
+
+    #[test]
+    fn a_list_of_events_has_whole_ids_and_properties() {
+        let (id, url) = ("ada.lovelace@example.com", "x".repeat(200));
+        let event = format!(r#"{{"event":"a","user_id":"{id}","properties":{{"url":"{url}"}}}}"#);
+        let line = super::for_people(&event, Widths::WHOLE, false);
+        assert!(line.ends_with(&format!("{id} url={url}")), "{line}");
+    }
+
     #[test]
     fn long_numbers_keep_their_digits() {
         let id = "123456789012345678901234567890";
@@ -146,7 +182,7 @@ mod tests {
         assert!(for_people(r#"{"event":"error_occurred"}"#, true).contains(RED));
         assert!(
             for_people(r#"{"event":"a","session_id":"0123456789abcdef"}"#, false)
-                .ends_with("0123456789a…")
+                .ends_with("session:012…")
         );
     }
 
