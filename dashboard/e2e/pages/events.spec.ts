@@ -104,6 +104,44 @@ test("a click in a panel or in Explore lists as many events as it shows", async 
     await page.getByRole("button", { name: /^Other/ }).click();
     await expect(listed(page)).toHaveText([/sku: [fg]/, /sku: [fg]/]);
   });
+  await test.step("two dimensions in a panel with its own range, and on to a person", async () => {
+    const timestamp = at(-3 * 24 * 60);
+    const paid = (source: string) => ({
+      event: "pay",
+      timestamp,
+      user_id: "zoe",
+      sku: "a",
+      source,
+    });
+    await untouched.send(["web", "web", "ios"].map(paid) as never);
+    const query = { metric: "pay", group_by: ["sku", "source"], range: "7d" };
+    const data = { title: "Two", panels: [{ id: "a", kind: "query", picture: "ring", query }] };
+    await expect(await page.request.put(`${untouched.url}/v1/dashboards/two`, { data })).toBeOK();
+    await page.goto(`${untouched.url}/dashboards/two`);
+    await page.getByTitle("Show only a · web").click();
+    await expect(page.getByTitle(/^Show only a · /)).toHaveCount(1);
+    await page.getByRole("button", { name: "The events behind a · web" }).click();
+    await listed(page).getByRole("button", { name: "zoe" }).first().click();
+    await expect(page.getByRole("dialog")).toHaveCount(0);
+    await expect(listed(page)).toHaveCount(3);
+    await page.getByRole("searchbox", { name: "Search in events" }).fill(" ios ");
+    await page.keyboard.press("Enter");
+    await expect(listed(page)).toHaveCount(1);
+    await page.getByRole("searchbox", { name: "Search in events" }).press("Escape");
+    await expect(listed(page)).toHaveCount(3);
+  });
+  await test.step("the foot of a tall bar on a canvas", async () => {
+    const sources = [...Array(10).fill("big"), "small"];
+    const tap = (source: string) => ({ event: "tap", timestamp: at(-100), source });
+    await untouched.send(sources.map(tap) as never);
+    const chart = 'metric=tap&picture=bar&step=1m&group=["source"]';
+    await page.goto(`${untouched.url}/explore?from=${at(-200)}&to=${at(1)}&${chart}`);
+    await expect(page.getByRole("button", { name: /small/ })).toBeVisible();
+    const plot = page.locator(".u-over");
+    const { width = 0, height = 0 } = (await plot.boundingBox()) ?? {};
+    await plot.click({ position: { x: (width * 100.3) / 201, y: height * 0.85 } });
+    await expect(listed(page)).toHaveCount(10);
+  });
   await test.step("a running total", async () => {
     await explore("metric=buy&picture=bar&running=total");
     await click(bars.nth(1));

@@ -5,7 +5,7 @@ import { moment, number, percent, short, tick } from "../lib/format";
 import { useTheme } from "../shell/theme";
 import { closedValues, lonePoints, stepOf, ticksOf } from "./axis";
 import { marksAt } from "./incidents";
-import { barSlot, type ChartProps } from "./model";
+import { barSlot, type ChartProps, clicked } from "./model";
 import { notesAt } from "./notes";
 
 const role = (name: string) =>
@@ -217,7 +217,7 @@ function optionsOf(
       ],
       ready: [
         (plot) => {
-          plot.over.addEventListener("click", () => pickNearest(plot, latest.current));
+          plot.over.addEventListener("click", () => pick(plot, latest.current));
         },
       ],
     },
@@ -325,17 +325,15 @@ function drawNotes(plot: uPlot, { notes = [] }: ChartProps): void {
   }
 }
 
-/** A click goes to the line that passes closest to it. */
-function pickNearest(plot: uPlot, { times, series, onPick }: ChartProps): void {
-  const { idx, top } = plot.cursor;
+function pick(plot: uPlot, { times, series, stepMs, onPick }: ChartProps): void {
+  const { idx, left = 0, top = 0 } = plot.cursor;
   const time = idx === null || idx === undefined ? undefined : times[idx];
   if (!onPick || time === undefined || idx === null || idx === undefined) return;
-  const distance = (value: number | null | undefined, axis: string) =>
-    value === null || value === undefined
-      ? Number.POSITIVE_INFINITY
-      : Math.abs(plot.valToPos(value, axis) - (top ?? 0));
-  const near = series
-    .map((s) => ({ s, far: distance(s.values[idx], s.axis === "right" ? "right" : "y") }))
-    .sort((a, b) => a.far - b.far)[0];
-  if (near) onPick(time, near.s);
+  const across = (plot.posToVal(left, "x") * 1_000 - time) / stepOf(times, stepMs);
+  const meant = clicked(series, across, ({ values, axis }) => {
+    const value = values[idx] ?? null;
+    if (value === null) return Number.POSITIVE_INFINITY;
+    return Math.abs(plot.valToPos(value, axis === "right" ? "right" : "y") - top);
+  });
+  if (meant) onPick(time, meant);
 }

@@ -77,4 +77,27 @@ export function barSlot(series: readonly Pick<Series, "kind">[], index: number) 
   return { left: (1 - BARS_WIDTH) / 2 + bars(series.slice(0, index)) * width, width };
 }
 
+/** A click this close to a line is meant for it, even over a bar; in pixels. */
+const LINE_REACH = 8;
+
+/**
+ * The series that a click on a step is meant for. `across` is where it lies in the step, from 0 to
+ * 1, and `above` how many pixels it is from a series' value; infinity if that has none.
+ */
+export function clicked<S extends Pick<Series, "kind">>(
+  series: readonly S[],
+  across: number,
+  above: (one: S) => number,
+): S | undefined {
+  const ranked = series.map((one, index) => {
+    const { left, width } = barSlot(series, index);
+    const pixels = above(one);
+    // Bars are less than 1 from any place in their step, so they rank between near and far lines.
+    const ofBar = LINE_REACH + Math.abs(left + width / 2 - across);
+    const ofLine = pixels < LINE_REACH ? pixels : pixels + 1;
+    return { one, far: one.kind === "bar" && Number.isFinite(pixels) ? ofBar : ofLine };
+  });
+  return ranked.toSorted((a, b) => a.far - b.far || 0)[0]?.one;
+}
+
 export const SERIES_COLORS = Array.from({ length: 8 }, (_, i) => `var(--series-${i + 1})`);

@@ -20,11 +20,12 @@ export function useView() {
   );
   const tz = useMemo(() => view.tz ?? browserZone(), [view.tz]);
   const addFilter = useCallback(
-    (filter: string) => {
+    (...more: string[]) => {
       const filters = view.filter ?? [];
       // A shared link only allows the dashboard's own queries.
       if (isShown()) return;
-      if (!filters.includes(filter)) set({ filter: [...filters, filter] });
+      const added = more.filter((filter) => !filters.includes(filter));
+      if (added.length) set({ filter: [...filters, ...added] });
     },
     [view.filter, set],
   );

@@ -30,5 +30,6 @@ describe("filters", () => {
   it("name their dimension, also where there is none", () => {
     expect(["!a:b", "a^=b:c", "a"].map(dimensionOf)).toEqual(["a", "a", "a"]);
     expect(filterFor("country_code", "DE", null)).toBe("country_code:DE|");
+    expect(filterFor("!odd", "a")).toBe("properties.!odd:a");
   });
 });

@@ -1,4 +1,5 @@
 import type { Row } from "@tallymesh/react";
+import { shownName } from "../../lib/format";
 
 /** Other names of event fields, as in the node's `FieldRef::parse`. */
 const ALIASES = new Map([
@@ -43,3 +44,9 @@ export function groupValue(group: Row["group"], dimension: string): string | nul
   const wanted = fullName(dimension);
   return Object.entries(group ?? {}).find(([name]) => fullName(name) === wanted)?.[1] ?? null;
 }
+
+/** Names a group by its values of these dimensions, in their order. */
+export const groupName = (group: Row["group"], dimensions: readonly string[]): string =>
+  dimensions.length
+    ? dimensions.map((dimension) => shownName(groupValue(group, dimension))).join(" · ")
+    : shownName(null);

@@ -45,6 +45,17 @@ it("a person's summary says when it covers only the latest events", () => {
   expect(shown({ user: "ada" }, [event, event])).toMatch(/^2 events/);
 });
 
+it("a person's errors are recognised by a word of their name", () => {
+  const names = ["error_occurred", "HTTPError", "$exception", "mirror_terror_movie"];
+  const data = names.map((name) => ({ ...event, event: name }));
+  expect(shown({ user: "ada" }, data)).toContain("3 errors");
+});
+
+it("a person's list says that it ignores filters", () => {
+  expect(shown({ user: "ada", filter: ["plan:pro"] }, [event])).toContain("do not apply");
+  expect(shown({ user: "ada" }, [event])).not.toContain("do not apply");
+});
+
 it("a search without matches names its text", () => {
   expect(shown({ search: "spring" }, [])).toContain("contains “spring”");
 });

@@ -15,7 +15,7 @@ import { Panel } from "../../panels/Panel";
 import { Failed, Skeleton } from "../../panels/states";
 import { useView } from "../../search/useView";
 import { endsNow, rangeMs } from "../../search/view";
-import { eventsQuery, metricOf, type Question } from "./question";
+import { eventsQuery, filtersOf, metricOf, type Question } from "./question";
 
 type Change = { events?: true | undefined; search?: string | undefined; user?: string | undefined };
 
@@ -26,6 +26,7 @@ type Change = { events?: true | undefined; search?: string | undefined; user?: s
 export function Events({
   question,
   what,
+  note,
   counted,
   tz,
   onChange,
@@ -33,6 +34,8 @@ export function Events({
   question: Question;
   /** Describes the events, if the name of their metric does not. */
   what?: string;
+  /** Says why the number on the page is not the length of the list. */
+  note?: string | undefined;
   /** The answer whose range is listed if it was rounded to whole windows, which lists are not. */
   counted?: Result | undefined;
   tz: string;
@@ -73,6 +76,8 @@ export function Events({
     receipt?.kept_since && receipt.kept_since > receipt.from ? receipt.kept_since : null;
   const button = "rounded-md border border-line px-3 py-1.5 hover:bg-raised disabled:opacity-40";
   const name = metricOf(question);
+  const isFiltered = Boolean(question.user) && filtersOf(question).length > 0;
+  const remark = isFiltered ? "The filters of the page do not apply to a person's events." : note;
   return (
     <Panel
       title={question.user ? `What ${question.user} did` : "The events themselves"}
@@ -90,7 +95,7 @@ export function Events({
             onSubmit={(event) => {
               event.preventDefault();
               const text = new FormData(event.currentTarget).get("search");
-              onChange({ search: typeof text === "string" && text ? text : undefined });
+              onChange({ search: (typeof text === "string" && text.trim()) || undefined });
             }}
           >
             <input
@@ -101,6 +106,10 @@ export function Events({
               placeholder="Search in them"
               maxLength={200}
               defaultValue={question.search ?? ""}
+              onChange={({ target }) => {
+                // Escape and the field's own button empty it without submitting.
+                if (!target.value && question.search) onChange({ search: undefined });
+              }}
               className="w-44 rounded-md border border-line bg-surface px-2.5 py-1 text-xs"
             />
           </form>
@@ -125,6 +134,11 @@ export function Events({
         <Skeleton height="h-40" />
       ) : (
         <>
+          {remark ? (
+            <p role="note" className="mb-2 text-xs text-muted">
+              {remark}
+            </p>
+          ) : null}
           {shown.length === 0 && !list.hasNextPage ? (
             keptSince ? (
               <p className="py-4 text-muted">
@@ -178,7 +192,7 @@ function NobodyHere({ user, question }: { user: string; question: Question }) {
   const { set } = useView();
   return (
     <div className="flex flex-col items-start gap-2 py-4 text-muted">
-      <p>
+      <p className="max-w-full wrap-anywhere">
         Nobody was called “{user}” in this time. People are found by the <code>user_id</code> or{" "}
         <code>anonymous_id</code> that your events say, letter by letter.
       </p>
@@ -211,7 +225,7 @@ function Event({
   return (
     <li className="py-2">
       <div className="flex flex-wrap items-baseline gap-x-4">
-        <span className="font-medium">{event.event}</span>
+        <span className="font-medium wrap-anywhere">{event.event}</span>
         <span className="min-w-0 flex-1 truncate text-xs text-muted">{place}</span>
         {(event.weight ?? 1) === 1 ? null : (
           <span className="text-xs text-muted">counts as {number(event.weight)} events</span>
@@ -243,13 +257,17 @@ function Event({
   );
 }
 
+/** Whether a name has a word that begins with "error" or "exception", as `tallymesh user` counts. */
+const isError = (name: string) =>
+  /Error|Exception/.test(name) || /(?<![a-z])(error|exception)/i.test(name);
+
 /** Sessions, devices and errors of one person, as far as their events are shown. */
 export function aboutPerson(shown: EventRecord[], hasMore: boolean): string {
   const sessions = new Set(shown.flatMap((event) => event.session_id ?? []));
   const devices = new Set(
     shown.map((event) => [...new Set([event.source, event.device_type])].filter(Boolean).join(" ")),
   );
-  const errors = shown.filter((event) => event.event.includes("error")).length;
+  const errors = shown.filter((event) => isError(event.event)).length;
   const of = (count: number, what: string) =>
     count ? `${count} ${what}${count === 1 ? "" : "s"}` : "";
   const parts = [

@@ -1,4 +1,4 @@
-import { filterFor, queryString, type Row } from "@tallymesh/react";
+import { conditionOf, filterFor, queryString, type Row } from "@tallymesh/react";
 import { useQuery } from "@tanstack/react-query";
 import { useNavigate, useSearch } from "@tanstack/react-router";
 import { Download, Image, Terminal } from "lucide-react";
@@ -33,7 +33,12 @@ import { useView } from "../../search/useView";
 import { comparedWith, endsNow, STEP_MS, stepName } from "../../search/view";
 import { AlertMe } from "../alerts/AlertMe";
 import { narrowedBy } from "../alerts/panelQuestion";
-import { sourcesOf, sourcesOfOther, sourcesOfSeries } from "../boards/panels/events/sources";
+import {
+  noteOn,
+  sourcesOf,
+  sourcesOfOther,
+  sourcesOfSeries,
+} from "../boards/panels/events/sources";
 import { useEventsBehind } from "../boards/panels/events/useEventsBehind";
 import { Breakdown } from "./Breakdown";
 import { Events } from "./Events";
@@ -80,7 +85,8 @@ export function Explore() {
       navigate({
         to: ".",
         search: (old: object) => ({ ...old, ...change }) as never,
-        resetScroll: false,
+        // A person's events are at the top of the page.
+        resetScroll: Boolean(change.user),
       }),
     [navigate],
   );
@@ -146,6 +152,12 @@ export function Explore() {
         read: ranked.data?.receipt,
       });
   };
+  const pickedGroup = Object.fromEntries(
+    filtersOf(question)
+      .map(conditionOf)
+      .filter(({ isNot }) => !isNot)
+      .map(({ dimension, values }) => [dimension, values[0] ?? null]),
+  );
   const openOther = (drawn: Row[]) =>
     behind.open?.(sourcesOfOther(asked, drawn), { read: ranked.data?.receipt });
 
@@ -346,6 +358,7 @@ export function Explore() {
           {...(question.formula
             ? { what: `${name === "*" ? "Every event" : name}, regardless of the formula` }
             : {})}
+          note={question.formula ? undefined : noteOn(asked, pickedGroup)}
           question={question}
           counted={isAsked && !overTime && !question.user ? ranked : undefined}
           tz={tz}

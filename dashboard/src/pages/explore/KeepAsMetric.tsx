@@ -143,7 +143,7 @@ function Progress({ of }: { of: Replay }) {
     <>
       <progress
         aria-label="Events that are read"
-        className="w-full accent-accent"
+        className="h-2 w-full appearance-none overflow-hidden rounded-full bg-raised [&::-moz-progress-bar]:bg-accent [&::-webkit-progress-bar]:bg-raised [&::-webkit-progress-value]:bg-accent"
         max={Math.max(of.events, 1)}
         value={of.state === "done" ? Math.max(of.events, 1) : of.read}
       />

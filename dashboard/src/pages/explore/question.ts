@@ -326,7 +326,9 @@ export function groupSeries(
   const found = new Map<string, { label: string; values: (number | null)[]; sum: number }>();
   for (const row of parts.data) {
     const key = row.rest ? REST : groupKey(row.group);
-    const line = found.get(key) ?? { label: groupLabel(row.group), values: [...covered], sum: 0 };
+    // The rest has the same name in every dimension.
+    const label = (row.rest && Object.values(row.group ?? {})[0]) || groupLabel(row.group);
+    const line = found.get(key) ?? { label, values: [...covered], sum: 0 };
     const at = place.get(Date.parse(row.time ?? ""));
     const value = row.values[aggregate] ?? null;
     if (at !== undefined) line.values[at] = value;

@@ -38,7 +38,9 @@ const expressionFor = (text: string | null) =>
   (text ?? "").replace(/\\.|,/gs, (found) => (found === "," ? "\\," : found));
 
 export function filterOf({ dimension, how, isNot, anyCase, values }: Condition): string {
-  const name = escaped(dimension).replace(/([*^$~])=/g, "$1\\=");
+  // A leading `!` would negate the filter, and has no escape.
+  const whole = dimension.startsWith("!") ? `properties.${dimension}` : dimension;
+  const name = escaped(whole).replace(/([*^$~])=/g, "$1\\=");
   const texts = values.map(how === "matches" ? expressionFor : valueFor);
   return `${isNot ? "!" : ""}${name}${SIGNS[how]}${anyCase ? "(?i)" : ""}${texts.join("|")}`;
 }

@@ -93,10 +93,9 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
     parts.data,
   );
   const filterOf = (key: string) => {
-    const [dimension, group] = [groups[0], groupOf(key)];
-    return dimension === undefined || !group
-      ? undefined
-      : () => panel.addFilter(filterFor(dimension, groupValue(group, dimension)));
+    const group = groupOf(key);
+    const filters = groups.map((name) => filterFor(name, groupValue(group, name)));
+    return group && filters.length ? () => panel.addFilter(...filters) : undefined;
   };
   return (
     <Panel

@@ -3,6 +3,7 @@ import { lazy } from "react";
 import { useTogether } from "../../../api/answers/completeness";
 import { useAnswer } from "../../../api/answers/useAnswer";
 import type { Asked } from "../../../api/dashboards";
+import { groupValue } from "../../../api/events/fieldNames";
 import { count } from "../../../lib/format";
 import { share } from "../../../panels/columns";
 import { Panel } from "../../../panels/Panel";
@@ -55,7 +56,6 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
     const whole = isBefore ? total?.compare?.values : total?.values;
     return share(values?.[aggregate], whole?.[wholeName]);
   };
-  const dimension = groups[0] ?? "";
   // The panel's default comparison is only shown once there is earlier data.
   const isCompared =
     panel.view.compare !== undefined || rows.some((row) => row.compare?.values[aggregate]);
@@ -63,12 +63,13 @@ export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Aske
   const props = {
     label: `${titleOf(shown)}, the largest first`,
     rows,
-    dimension,
+    dimensions: groups,
     value: aggregate,
     comparedWith: isCompared && !isRing ? panel.comparedWith : null,
     shareOf,
     unit: shown.unit,
-    onPick: (name: string | null) => panel.addFilter(filterFor(dimension, name)),
+    onPick: (row: Row) =>
+      panel.addFilter(...groups.map((name) => filterFor(name, groupValue(row.group, name)))),
     onEvents:
       behind.open &&
       ((row: Row) =>

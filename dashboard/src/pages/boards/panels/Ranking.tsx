@@ -1,8 +1,8 @@
 import type { Row } from "@tallymesh/react";
 import type { ReactNode } from "react";
 import { isShown } from "../../../api/client/session";
-import { groupValue } from "../../../api/events/fieldNames";
-import { number, shareText, shownName } from "../../../lib/format";
+import { groupName } from "../../../api/events/fieldNames";
+import { number, shareText } from "../../../lib/format";
 import { Delta } from "../../../panels/Delta";
 import { EventsButton } from "./events/EventsButton";
 import { withUnit } from "./pictureProps";
@@ -11,7 +11,7 @@ interface RankingProps {
   /** Describes the ranking and its order for screen readers. */
   label: string;
   rows: Row[];
-  dimension: string;
+  dimensions: string[];
   /** The name of the value that sets the length of the bars. */
   value: string;
   comparedWith: string | null;
@@ -24,7 +24,7 @@ interface RankingProps {
   unit?: string | undefined;
   /** Beside the value, paler. */
   aside?: (row: Row) => ReactNode;
-  onPick: (name: string | null) => void;
+  onPick: (row: Row) => void;
   /** Opens the events behind a row; undefined if the visitor may not read events. */
   onEvents: ((row: Row) => void) | undefined;
 }
@@ -34,7 +34,7 @@ export function Ranking(props: RankingProps) {
   const {
     label,
     rows,
-    dimension,
+    dimensions,
     value,
     comparedWith,
     shareOf,
@@ -48,7 +48,7 @@ export function Ranking(props: RankingProps) {
   return (
     <ol aria-label={label} className="flex h-full flex-col gap-px overflow-y-auto">
       {rows.map((row) => {
-        const name = groupValue(row.group, dimension);
+        const name = groupName(row.group, dimensions);
         const now = row.values[value] ?? null;
         const before = isOfOthers ? shareOf(row, true) : row.compare?.values[value];
         return (
@@ -56,8 +56,8 @@ export function Ranking(props: RankingProps) {
             <button
               type="button"
               disabled={isShown()}
-              onClick={() => onPick(name)}
-              title={`Show only ${shownName(name)}`}
+              onClick={() => onPick(row)}
+              title={`Show only ${name}`}
               className="relative flex max-h-10 min-w-0 flex-1 items-center overflow-hidden rounded-md px-3 text-left hover:bg-raised"
             >
               <span
@@ -65,7 +65,7 @@ export function Ranking(props: RankingProps) {
                 className="absolute inset-y-0 left-0 rounded-md bg-accent/20"
                 style={{ width: `${(100 * Math.max(now ?? 0, 0)) / max}%` }}
               />
-              <span className="relative min-w-0 flex-1 truncate">{shownName(name)}</span>
+              <span className="relative min-w-0 flex-1 truncate">{name}</span>
               <span className="relative flex shrink-0 items-baseline gap-3 pl-4">
                 {comparedWith ? (
                   <Delta
@@ -83,9 +83,7 @@ export function Ranking(props: RankingProps) {
                 <span className="tabular font-medium">{withUnit(number(now), unit)}</span>
               </span>
             </button>
-            {onEvents ? (
-              <EventsButton name={shownName(name)} onClick={() => onEvents(row)} />
-            ) : null}
+            {onEvents ? <EventsButton name={name} onClick={() => onEvents(row)} /> : null}
           </li>
         );
       })}

@@ -1,7 +1,7 @@
 import type { Row } from "@tallymesh/react";
-import { groupValue } from "../../../api/events/fieldNames";
+import { groupName } from "../../../api/events/fieldNames";
 import { SERIES_COLORS } from "../../../charts/model";
-import { number, shareText, shownName } from "../../../lib/format";
+import { number, shareText } from "../../../lib/format";
 import { EventsButton } from "./events/EventsButton";
 import { PARTS_MAX, withUnit } from "./pictureProps";
 
@@ -10,12 +10,12 @@ const RADIUS = 15.915;
 interface RingProps {
   label: string;
   rows: Row[];
-  dimension: string;
+  dimensions: string[];
   value: string;
   /** The total of all groups, including those not in `rows`. */
   total: number | null;
   unit: string | undefined;
-  onPick: (name: string | null) => void;
+  onPick: (row: Row) => void;
   /** Opens the events behind a row; undefined if the visitor may not read events. */
   onEvents: ((row: Row) => void) | undefined;
   /** Opens the events of all groups but the `drawn` ones. */
@@ -24,7 +24,7 @@ interface RingProps {
 
 interface Part {
   /** Absent for the part that combines all other groups. */
-  name?: string | null;
+  name?: string;
   value: number;
   color: string;
 }
@@ -32,12 +32,12 @@ interface Part {
 /** Returns up to six parts, one of which combines the remaining groups. */
 export function partsOf(
   rows: readonly Row[],
-  dimension: string,
+  dimensions: readonly string[],
   value: string,
   total: number,
 ): Part[] {
   const known = rows.map((row) => ({
-    name: groupValue(row.group, dimension),
+    name: groupName(row.group, dimensions),
     value: row.values[value] ?? 0,
   }));
   const rest = (parts: typeof known) => total - parts.reduce((sum, part) => sum + part.value, 0);
@@ -49,9 +49,9 @@ export function partsOf(
 }
 
 export default function Ring(props: RingProps) {
-  const { label, rows, dimension, value, total, unit, onPick, onEvents, onOtherEvents } = props;
+  const { label, rows, dimensions, value, total, unit, onPick, onEvents, onOtherEvents } = props;
   const whole = total || 1;
-  const parts = partsOf(rows, dimension, value, total ?? 0);
+  const parts = partsOf(rows, dimensions, value, total ?? 0);
   let begun = 0;
   return (
     <div className="flex h-full items-center gap-6">
@@ -63,7 +63,7 @@ export default function Ring(props: RingProps) {
           begun += length;
           return (
             <circle
-              key={part.name ?? `${part.color}`}
+              key={part.color}
               cx="21"
               cy="21"
               r={RADIUS}
@@ -81,7 +81,7 @@ export default function Ring(props: RingProps) {
       </svg>
       <ol aria-label={label} className="flex min-w-0 flex-1 flex-col gap-1">
         {parts.map((part, i) => {
-          const text = part.name === undefined ? "Other" : shownName(part.name);
+          const text = part.name ?? "Other";
           const content = (
             <>
               <span
@@ -108,7 +108,7 @@ export default function Ring(props: RingProps) {
                   type="button"
                   title={row ? `Show only ${text}` : "Show its events"}
                   className="flex min-w-0 flex-1 items-center gap-2 rounded-md px-2 py-1 text-left hover:bg-raised"
-                  onClick={name === undefined ? open : () => onPick(name)}
+                  onClick={row ? () => onPick(row) : open}
                 >
                   {content}
                 </button>

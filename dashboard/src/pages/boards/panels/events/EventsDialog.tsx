@@ -4,8 +4,9 @@ import { useState } from "react";
 import { Dialog } from "../../../../components/Dialog";
 import { moment } from "../../../../lib/format";
 import { useView } from "../../../../search/useView";
-import { heldOf, rangeName, zoomOf } from "../../../../search/view";
+import { heldOf, rangeName, timeOf, zoomOf } from "../../../../search/view";
 import { Events } from "../../../explore/Events";
+import type { Question } from "../../../explore/question";
 import { type Behind, noteBehind, spanBehind } from "./span";
 
 export default function EventsDialog({ behind, onClose }: { behind: Behind; onClose: () => void }) {
@@ -27,6 +28,10 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
   const time = spanBehind(behind, source, tz);
   // The page's range does not contain the compared period.
   const earlier = source.comparedIn && time ? { from: time.from, to: time.to } : null;
+  // Nor does it contain the range of a panel that has its own.
+  const { range } = source.query;
+  const own = range && range !== (timeOf(view) as Question).range ? behind.read : undefined;
+  const listed = earlier ?? (own && { from: own.from, to: own.to });
   const note = noteBehind(behind, source);
   const when = !time
     ? "The compared period has no such step"
@@ -78,7 +83,7 @@ export default function EventsDialog({ behind, onClose }: { behind: Behind; onCl
             tz={tz}
             onChange={(change) => {
               if (change.user) {
-                const person = { ...heldOf(view), ...earlier, events: true, user: change.user };
+                const person = { ...heldOf(view), ...listed, events: true, user: change.user };
                 onClose();
                 void navigate({ to: "/explore", search: person as never });
               } else if ("events" in change) onClose();

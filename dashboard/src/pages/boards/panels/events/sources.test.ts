@@ -91,3 +91,8 @@ describe("the events behind a click", () => {
     expect(click("other", "10:00", {}, [{ sku: "a", plan: "pro" }]).note).toContain("all groups");
   });
 });
+
+it("the list of Other says that it has the events that are drawn as __other__", () => {
+  const note = (sku: string) => click("other", "10:00", {}, [{ sku }]).note;
+  expect([note("a"), note("__other__")]).toEqual(["", expect.stringContaining("in this list")]);
+});

@@ -19,9 +19,14 @@ export interface Source {
   comparedIn?: Answer;
 }
 
-function noteOn(asked: Asked, group: Row["group"]): string | undefined {
-  if (Object.values(group ?? {}).includes("__other__"))
-    return "Events beyond the metric's budget are counted as __other__, but listed under their own values.";
+const BEYOND_BUDGET =
+  "Events beyond the metric's budget are counted as __other__, but listed under their own values.";
+
+const isBeyondBudget = (group: Row["group"]) => Object.values(group ?? {}).includes("__other__");
+
+/** Says why the number of a group is not the length of its list, unless it is. */
+export function noteOn(asked: Asked, group: Row["group"]): string | undefined {
+  if (isBeyondBudget(group)) return BEYOND_BUDGET;
   if (asked.formula) return "The number comes from a formula. These are the events of one input.";
   const [aggregate] = aggregatesOf(asked);
   if (aggregate === "count" || aggregate === "events") return undefined;
@@ -80,7 +85,10 @@ function without(source: Source, drawn: Row["group"][]): Source {
   }
   const others = `!${filterFor(dimension, ...drawn.map((group) => group?.[dimension] ?? null))}`;
   const filters = [...(source.query.filters ?? []), others];
-  return { ...source, label, query: { ...source.query, filters } };
+  const note = drawn.some(isBeyondBudget)
+    ? `${BEYOND_BUDGET} So they are in this list, too.`
+    : source.note;
+  return { ...source, label, note, query: { ...source.query, filters } };
 }
 
 /** Returns the events behind the row "Other": those of all groups but the `drawn` ones. */
