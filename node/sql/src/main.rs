@@ -16,7 +16,6 @@ mod output;
 mod plan;
 mod postgres;
 mod problem;
-mod rewrites;
 mod serve;
 mod table;
 mod types;

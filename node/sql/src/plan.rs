@@ -2,5 +2,6 @@
 //! node.
 
 pub mod leaf;
+pub mod rewrites;
 pub mod scans;
 pub mod settings;

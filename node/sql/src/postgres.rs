@@ -40,7 +40,7 @@ use tallymesh_protocol::sql::{PgClient, SqlStatement};
 use tokio::runtime::Handle;
 
 use crate::output::answer::ANSWER_BYTES_MAX;
-use crate::rewrites::session_zone::InSessionZone;
+use crate::plan::rewrites::session_zone::InSessionZone;
 use crate::table::columns::Columns;
 use catalog::Catalog;
 use dialect::ImpliedTypes;

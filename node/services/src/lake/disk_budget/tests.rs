@@ -1,5 +1,6 @@
 use tallymesh_storage::disk::SimDisk;
 
+use super::moving::SHARD_BYTES_MIN;
 use super::*;
 
 #[test]
