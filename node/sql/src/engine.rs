@@ -36,13 +36,14 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::fragments::{self, Pick, Split};
+use crate::functions::calendar::SERIES;
 use crate::functions::md5::Md5;
 use crate::functions::objects::JsonObject;
 use crate::functions::properties::{JsonText, Planner, literal};
 use crate::functions::quantiles::ShareSketches;
 use crate::functions::sketches::{Quantile, Users};
 use crate::functions::times::Age;
-use crate::functions::{journeys, utc};
+use crate::functions::{calendar, journeys, utc};
 use crate::limits::budget;
 use crate::limits::memory::{self, Pool, lacks_memory};
 use crate::metric_engine;
@@ -136,6 +137,7 @@ impl Engine {
             .get_or_insert_default()
             .insert(0, Arc::new(Planner::new(text.clone(), json.clone())));
         base.expr_planners().get_or_insert_default().insert(0, Arc::new(utc::Extract));
+        base.expr_planners().get_or_insert_default().insert(0, Arc::new(calendar::Sums));
         base.scalar_functions().get_or_insert_default().extend([text, json]);
         base.scalar_functions().get_or_insert_default().extend(utc::functions());
         let own = [
@@ -151,6 +153,9 @@ impl Engine {
         let runtime =
             RuntimeEnvBuilder::new().with_metadata_cache_limit(FOOTERS_BYTES_MAX).build()?;
         let mut base = base.build();
+        if let Some(series) = base.table_functions().get(SERIES).map(|it| it.function().clone()) {
+            base.register_udtf(SERIES, Arc::new(calendar::Series(series)));
+        }
         base.register_function_rewrite(Arc::new(TextAsNumber))?;
         base.register_function_rewrite(Arc::new(IntervalsByLength))?;
         base.register_function_rewrite(Arc::new(DistinctSketches))?;

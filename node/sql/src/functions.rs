@@ -1,5 +1,6 @@
 //! Functions and operators that statements can use in addition to those of DataFusion.
 
+pub mod calendar;
 pub mod journeys;
 pub mod json;
 pub mod md5;

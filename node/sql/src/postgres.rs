@@ -95,7 +95,7 @@ pub fn set_up_session(
     lookup::register(state, &known)
 }
 
-/// Makes conversions and `now()` follow the session's time zone. `to_timestamp` stays in UTC: with
+/// Makes dates and `now()` follow the session's time zone. `to_timestamp` stays in UTC: with
 /// another zone, DataFusion's takes the seconds since 1970 for a local time.
 fn follow_zone(state: &mut SessionState, zone: &str) -> Result<()> {
     if let Some(now) = state.udf("now")?.inner().with_updated_config(state.config_options()) {

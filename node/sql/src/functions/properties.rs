@@ -195,11 +195,12 @@ impl ExprPlanner for Planner {
                 .try_as_str()
                 .filter(|format| format.is_some_and(|format| !format.contains('%')))
         {
-            let format = strftime(format);
-            if format.contains("WW") {
+            if format.split('"').step_by(2).any(|unquoted| unquoted.contains("WW")) {
                 return plan_err!("`WW` is not available: write ISO weeks, as in 'IYYY-IW'");
             }
-            return Ok(PlannerResult::Planned(expr.func.call(vec![time.clone(), lit(format)])));
+            return Ok(PlannerResult::Planned(
+                expr.func.call(vec![time.clone(), lit(strftime(format))]),
+            ));
         }
         if expr.func.name() != "date_trunc" || expr.args.len() != 3 {
             return Ok(PlannerResult::Original(expr));

@@ -74,6 +74,11 @@ impl ScalarUDFImpl for InDays {
         "in_days"
     }
 
+    /// `group by rollup(…)` finds its expressions by their names, so these must not change.
+    fn schema_name(&self, args: &[Expr]) -> Result<String> {
+        Ok(args.iter().map(|length| length.schema_name().to_string()).collect())
+    }
+
     fn signature(&self) -> &Signature {
         &self.0
     }

@@ -5,9 +5,8 @@ use datafusion::sql::sqlparser::ast::{
     TableAliasColumnDef,
 };
 
+pub use crate::functions::calendar::SERIES;
 use crate::postgres::expressions::{literal, written};
-
-pub const SERIES: &str = "generate_series";
 
 /// Converts the step of a series from text to an interval, as in `generate_series(a, b, '1 day')`.
 fn read_step(arguments: &mut [FunctionArg]) {

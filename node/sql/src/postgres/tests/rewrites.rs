@@ -19,6 +19,33 @@ async fn lengths_of_time_are_compared_and_taken_apart_as_in_postgresql() {
     ] {
         assert_eq!(bench.told(&format!("select {columns} {times}")).await, right, "{columns}");
     }
+    let by_days = "select extract(day from b - a) as days, count(*) from (select \
+                   '2026-12-03'::timestamptz as b, '2026-12-01'::timestamptz as a) as spans \
+                   group by rollup(extract(day from b - a)) order by 1";
+    assert_eq!(bench.told(by_days).await, "2 1; - 1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn days_are_added_across_local_times_that_are_skipped_or_repeated() {
+    let bench = Bench::new().await;
+    for (sql, right) in [
+        ("select '2026-03-28 02:30'::timestamptz + interval '1 day'", "2026-03-29 03:30:00+02"),
+        ("select '2026-10-26 02:30'::timestamptz - interval '1 day'", "2026-10-25 02:30:00+01"),
+        ("select '2026-10-25'::timestamptz + interval '24 hours'", "2026-10-25 23:00:00+01"),
+        (
+            "select count(*), max(day) from generate_series('2026-10-20 02:30'::timestamptz, \
+             '2026-10-30'::timestamptz, '1 day') as day",
+            "10 2026-10-29 02:30:00+01",
+        ),
+        (
+            "select count(*) from generate_series('2026-03-31'::timestamptz, \
+             '2026-01-01'::timestamptz, '-1 month') as day",
+            "3",
+        ),
+    ] {
+        let client = PgClient { time_zone: "Europe/Berlin".to_owned(), ..client() };
+        assert_eq!(bench.told_as(sql, client).await, right, "{sql}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,8 +55,7 @@ async fn dates_and_the_present_follow_the_time_zone_of_the_session() {
     for (column, right) in [
         ("date_trunc('day', t) = date '2026-10-25'", "t"),
         ("t >= date '2026-10-25'", "t"),
-        ("t::timestamp", "2026-10-25 00:30:00"),
-        ("date_trunc('day', t, 'Europe/Berlin')::date", "2026-10-25"),
+        ("to_timestamp('2026-10-25 23:30', 'YYYY-MM-DD HH24:MI')::date", "2026-10-25"),
         ("date_trunc('day', now()) = date_trunc('day', now(), 'Europe/Berlin')", "t"),
         ("extract(hour from current_timestamp) = extract(hour from now())", "t"),
         ("extract(epoch from to_timestamp(0))", "0"),
