@@ -130,6 +130,8 @@ fn set(sql: &str, tokens: &[Token<'_>]) -> Command {
     };
     let value = match tokens.get(value..) {
         Some([only]) => only.plain(),
+        // Sequelize sends `set time zone interval '+02:00' hour to minute`.
+        Some([first, offset, ..]) if first.is("interval") => offset.plain(),
         // Lists are kept as written.
         Some([first, ..]) => sql[first.at..].trim().to_owned(),
         _ => return Command::Query,
@@ -240,6 +242,7 @@ mod tests {
             ("SET search_path = \"$user\", public", set("search_path", "\"$user\", public", false)),
             ("set local statement_timeout to 500", set("statement_timeout", "500", true)),
             ("SET TIME ZONE 'Asia/Kathmandu'", set("TimeZone", "Asia/Kathmandu", false)),
+            ("SET TIME ZONE INTERVAL '+05:30' HOUR TO MINUTE", set("TimeZone", "+05:30", false)),
             ("SET SESSION TIMEZONE TO 'UTC'", set("TIMEZONE", "UTC", false)),
             ("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY", Command::NoOp("SET")),
             ("SHOW TRANSACTION ISOLATION LEVEL", Command::Show("transaction_isolation".into())),
