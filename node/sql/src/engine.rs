@@ -50,6 +50,7 @@ use crate::metric_engine;
 use crate::node::Node;
 use crate::output::answer::{ANSWER_BYTES_MAX, Answer};
 use crate::output::{describe, explain};
+use crate::plan::rewrites::arithmetic::{RoundingCasts, Widen};
 use crate::plan::rewrites::intervals::IntervalsByLength;
 use crate::plan::rewrites::numbers::TextAsNumber;
 use crate::plan::rewrites::refused::{DistinctSketches, check_set_operations};
@@ -138,6 +139,7 @@ impl Engine {
             .insert(0, Arc::new(Planner::new(text.clone(), json.clone())));
         base.expr_planners().get_or_insert_default().insert(0, Arc::new(utc::Extract));
         base.expr_planners().get_or_insert_default().insert(0, Arc::new(calendar::Sums));
+        base.expr_planners().get_or_insert_default().insert(0, Arc::new(Widen));
         base.scalar_functions().get_or_insert_default().extend([text, json]);
         base.scalar_functions().get_or_insert_default().extend(utc::functions());
         let own = [
@@ -158,6 +160,7 @@ impl Engine {
         }
         base.register_function_rewrite(Arc::new(TextAsNumber))?;
         base.register_function_rewrite(Arc::new(IntervalsByLength))?;
+        base.register_function_rewrite(Arc::new(RoundingCasts))?;
         base.register_function_rewrite(Arc::new(DistinctSketches))?;
         let planner = metric_engine::Planner(base.query_planner().clone());
         let mut rules = base.physical_optimizers().to_vec();

@@ -195,11 +195,8 @@ impl ExprPlanner for Planner {
                 .try_as_str()
                 .filter(|format| format.is_some_and(|format| !format.contains('%')))
         {
-            if format.split('"').step_by(2).any(|unquoted| unquoted.contains("WW")) {
-                return plan_err!("`WW` is not available: write ISO weeks, as in 'IYYY-IW'");
-            }
             return Ok(PlannerResult::Planned(
-                expr.func.call(vec![time.clone(), lit(strftime(format))]),
+                expr.func.call(vec![time.clone(), lit(strftime(format)?)]),
             ));
         }
         if expr.func.name() != "date_trunc" || expr.args.len() != 3 {

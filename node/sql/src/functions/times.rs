@@ -11,8 +11,8 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{
     DataType, IntervalMonthDayNano, IntervalUnit, TimeUnit, TimestampMicrosecondType,
 };
-use datafusion::common::Result;
 use datafusion::common::utils::take_function_args;
+use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::{
     ColumnarValue, ScalarFunctionArgs, ScalarUDFImpl, Signature, Volatility,
 };
@@ -24,7 +24,7 @@ pub const AGE: &str = "age";
 const DAY_MICROS: i64 = DAY_MS * 1_000;
 
 /// PostgreSQL's patterns for times, longer ones first, and their equivalents for `strftime`.
-const PATTERNS: [(&str, &str); 37] = [
+const PATTERNS: [(&str, &str); 39] = [
     ("FMMonth", "%B"),
     ("FMDay", "%A"),
     ("FMDD", "%-d"),
@@ -57,15 +57,20 @@ const PATTERNS: [(&str, &str); 37] = [
     ("TZ", "%Z"),
     ("Q", "%q"),
     ("yyyy", "%Y"),
+    ("yy", "%y"),
     ("mm", "%m"),
     ("dd", "%d"),
     ("hh24", "%H"),
+    ("hh", "%I"),
     ("mi", "%M"),
     ("ss", "%S"),
 ];
 
 /// Converts `YYYY-MM-DD` to `%Y-%m-%d`. Text in double quotes is kept.
-pub fn strftime(pattern: &str) -> String {
+///
+/// # Errors
+/// A letter is no known pattern. Kept as it is, `WW` would put all weeks into one group.
+pub fn strftime(pattern: &str) -> Result<String> {
     let (mut made, mut rest, mut is_text) = (String::new(), pattern, false);
     while let Some(letter) = rest.chars().next() {
         let found = PATTERNS.iter().find(|(name, _)| !is_text && rest.starts_with(name));
@@ -75,16 +80,24 @@ pub fn strftime(pattern: &str) -> String {
                 rest = &rest[name.len()..];
             }
             None => {
-                if letter == '"' {
-                    is_text = !is_text;
-                } else {
-                    made.push(letter);
+                match letter {
+                    '"' => is_text = !is_text,
+                    // ISO 8601 has `T` and `Z`, and people leave out their quotes.
+                    'A'..='S' | 'U'..='Y' | 'a'..='z' if !is_text => {
+                        let word = rest.split(|c: char| !c.is_ascii_alphabetic()).next();
+                        return plan_err!(
+                            "`{}` is no pattern of times: there are YYYY, Q, MM, Mon, DD, Dy, HH24, \
+                             MI and SS, and IYYY, IW and ID for weeks; put text in double quotes",
+                            word.unwrap_or_default()
+                        );
+                    }
+                    _ => made.push(letter),
                 }
                 rest = &rest[letter.len_utf8()..];
             }
         }
     }
-    made
+    Ok(made)
 }
 
 /// Returns a time zone as DataFusion writes it, such as `Europe/Berlin` for `europe/berlin`.
@@ -173,12 +186,12 @@ mod tests {
     fn times_are_written_by_patterns_of_postgresql() {
         for (pattern, right) in [
             ("YYYY-MM-DD HH24:MI:SS", "%Y-%m-%d %H:%M:%S"),
-            ("Mon DD, \"DD\" yy", "%b %d, DD yy"),
+            ("Mon DD, \"DD\" yy", "%b %d, DD %y"),
             ("IYYY-\"W\"IW", "%G-W%V"),
             ("YYYY-\"Q\"Q", "%Y-Q%q"),
             ("FMDD FMMonth, FMHH12:MI am", "%-d %B, %-I:%M %P"),
         ] {
-            assert_eq!(strftime(pattern), right);
+            assert_eq!(strftime(pattern).expect("known"), right);
         }
     }
 

@@ -50,7 +50,12 @@ impl FunctionRewrite for IntervalsByLength {
                 call.args.iter_mut().filter(|of| is_duration(of)).collect()
             }
             other => {
-                let mut sides = compared(other);
+                let mut sides = match other {
+                    Expr::ScalarFunction(call) if ["least", "greatest"].contains(&call.name()) => {
+                        call.args.iter_mut().collect()
+                    }
+                    other => compared(other),
+                };
                 let has_interval = sides.iter().any(|side| is_interval(side));
                 sides.retain(|side| has_interval && (is_interval(side) || is_duration(side)));
                 sides

@@ -1,12 +1,12 @@
-//! Compares dates with times in the time zone of a PostgreSQL session. DataFusion would take a date
-//! for midnight in UTC.
+//! Compares and subtracts dates and times in the time zone of a PostgreSQL session. DataFusion would
+//! take a date for midnight in UTC.
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
-use datafusion::logical_expr::{Expr, ExprSchemable, cast};
+use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, Operator, cast};
 
 use super::sides::compared;
 
@@ -27,7 +27,10 @@ impl FunctionRewrite for InSessionZone {
     ) -> Result<Transformed<Expr>> {
         let is_time =
             |of: &Expr| matches!(of.get_type(schema), Ok(DataType::Timestamp(_, Some(_))));
-        let mut dates = compared(&mut expr);
+        let mut dates: Vec<&mut Expr> = match &mut expr {
+            Expr::BinaryExpr(BinaryExpr { left, op: Operator::Minus, right }) => vec![left, right],
+            other => compared(other),
+        };
         let has_time = dates.iter().any(|side| is_time(side));
         dates.retain(|side| has_time && matches!(side.get_type(schema), Ok(DataType::Date32)));
         let is_changed = !dates.is_empty();

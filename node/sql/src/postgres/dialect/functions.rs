@@ -10,7 +10,7 @@ use crate::postgres::expressions::{
 };
 use crate::postgres::lookup::{COMMENT, FORMAT_TYPE, QUOTE_IDENT, TABLE_OID};
 use crate::postgres::names::{folded, parts};
-use crate::postgres::{PUBLIC, empty, types};
+use crate::postgres::{PUBLIC, UTC, empty, types};
 
 /// The server version reported to clients. It must match the PostgreSQL version of the catalog.
 const VERSION: &str = concat!("PostgreSQL 15.0 (Tallymesh ", env!("CARGO_PKG_VERSION"), ")");
@@ -30,6 +30,7 @@ pub fn replacement(function: &Function, client: &PgClient) -> Option<Expr> {
     if function.over.is_some() {
         return None;
     }
+    let is_zoned = client.time_zone != UTC;
     let user = || text(&client.user);
     Some(match (name.as_str(), &arguments[..]) {
         ("version", []) => text(VERSION),
@@ -56,6 +57,19 @@ pub fn replacement(function: &Function, client: &PgClient) -> Option<Expr> {
             None => written("CAST(NULL AS BIGINT)", &[])?,
         },
         ("mod", [_, _]) => written("($1 % $2)", &arguments)?,
+        ("sign", [_]) => written("signum($1)", &arguments)?,
+        ("date", [_]) => written("CAST($1 AS DATE)", &arguments)?,
+        // These give times in UTC, which the session would then cut into the wrong days.
+        ("date_trunc", [_, _, _]) if is_zoned => {
+            written("CAST(date_trunc($1, $2, $3) AS TIMESTAMPTZ)", &arguments)?
+        }
+        ("to_timestamp", [_]) if is_zoned => {
+            written("CAST(to_timestamp($1) AS TIMESTAMPTZ)", &arguments)?
+        }
+        ("to_timestamp", [_, format]) if is_zoned && !literal(format)?.contains(['%', 'Z']) => {
+            let local = "timezone($3, CAST(to_timestamp($1, $2) AS TIMESTAMP))";
+            written(local, &[arguments[0], format, &text(&client.time_zone)])?
+        }
         ("array_lower", [_, _]) => number(1),
         ("array_upper", [Expr::Array(list), _]) => number(list.elem.len()),
         ("array_upper", [_, _]) => written("array_length($1)", &arguments)?,

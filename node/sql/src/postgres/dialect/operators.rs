@@ -19,11 +19,7 @@ pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Exp
             else {
                 return None;
             };
-            let micros = micros(literal(&interval.value)?)?;
-            written(
-                &format!("arrow_cast(CAST(($1) * {micros} AS BIGINT), 'Duration(Microsecond)')"),
-                &[times],
-            )
+            written(&multiple_of(literal(&interval.value)?)?, &[times])
         }
         // The catalog here stores functions by name. In PostgreSQL, 0 means that there is no
         // function.
@@ -51,17 +47,21 @@ pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Exp
     }
 }
 
-/// Returns an interval such as `5 minutes` in microseconds. `None` for months, whose length varies.
-fn micros(interval: &str) -> Option<i64> {
+/// Returns SQL for `$1` times an interval such as `5 minutes`. Days and months stay those of the
+/// calendar, whose length varies.
+fn multiple_of(interval: &str) -> Option<String> {
     let interval = interval.to_lowercase();
     let (number, unit) = interval.trim().split_once(' ')?;
+    let number: i64 = number.parse().ok()?;
     let seconds = match unit.trim().trim_end_matches('s') {
         "second" | "sec" => 1,
         "minute" | "min" => 60,
         "hour" => 3_600,
-        "day" => 86_400,
-        "week" => 7 * 86_400,
+        unit @ ("day" | "week" | "month" | "year") => {
+            return Some(format!("CAST(CAST(($1) * {number} AS TEXT) || ' {unit}' AS INTERVAL)"));
+        }
         _ => return None,
     };
-    number.parse::<i64>().ok()?.checked_mul(seconds * 1_000_000)
+    let micros = number.checked_mul(seconds * 1_000_000)?;
+    Some(format!("arrow_cast(CAST(($1) * {micros} AS BIGINT), 'Duration(Microsecond)')"))
 }

@@ -72,11 +72,44 @@ async fn what_would_give_a_wrong_number_is_refused() {
     for (sql, hint) in [
         ("select count(*) from (select 1 union all select 1 except all select 1) t", "`all`"),
         ("select 1 intersect all select 1", "`all`"),
-        ("select to_char(now(), 'YYYY-WW')", "IYYY-IW"),
+        ("select to_char(now(), 'YYYY-WW')", "`WW` is no pattern"),
+        ("select to_char(now(), 'MON D')", "`MON` is no pattern"),
         ("select count(distinct named_struct('coupons', 1, 'registers', 2))", "users(users)"),
     ] {
         let told = bench.told(sql).await;
         assert!(told.contains(hint), "{sql}: {told}");
     }
     assert_eq!(bench.told("select 1 union all select 2 except select 2").await, "1");
+}
+
+/// Whether two answers are the same, except for the digits with which their numbers are printed.
+fn is_same(one: &str, other: &str) -> bool {
+    let words = |answer: &'_ str| answer.trim_end().split([' ', ';']).map(str::to_owned).collect();
+    let (one, other): (Vec<String>, Vec<String>) = (words(one), words(other));
+    let is_equal =
+        |(one, other): (&String, &String)| match (one.parse::<f64>(), other.parse::<f64>()) {
+            (Ok(one), Ok(other)) => (one - other).abs() <= 1e-12 * other.abs(),
+            _ => one == other,
+        };
+    one.len() == other.len() && one.iter().zip(&other).all(is_equal)
+}
+
+/// `record.py` has the answers from PostgreSQL 15.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_analysts_write_gives_the_answers_of_a_real_postgresql() {
+    let bench = Bench::new().await;
+    let (rows, cases) = include_str!("recorded.txt").split_once("\n\n").expect("paragraphs");
+    let mut wrong = Vec::new();
+    for case in cases.split("\n\n") {
+        let (statement, answers) = case.split_once('\n').expect("answers: run record.py");
+        for line in answers.lines() {
+            let (zone, right) = line.split_once(':').expect("a zone");
+            let client = PgClient { time_zone: zone.to_owned(), ..client() };
+            let told = bench.told_as(&format!("{rows} {statement}"), client).await;
+            if !is_same(&told, right.strip_prefix(' ').unwrap_or(right)) {
+                wrong.push(format!("{statement}\n  {line}\n  but {told}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
