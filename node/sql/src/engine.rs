@@ -138,7 +138,7 @@ impl Engine {
             .get_or_insert_default()
             .insert(0, Arc::new(Planner::new(text.clone(), json.clone())));
         base.expr_planners().get_or_insert_default().insert(0, Arc::new(utc::Extract));
-        base.expr_planners().get_or_insert_default().insert(0, Arc::new(calendar::Sums));
+        base.expr_planners().get_or_insert_default().insert(0, Arc::new(calendar::Arithmetic));
         base.expr_planners().get_or_insert_default().insert(0, Arc::new(Widen));
         base.scalar_functions().get_or_insert_default().extend([text, json]);
         base.scalar_functions().get_or_insert_default().extend(utc::functions());

@@ -11,4 +11,5 @@ pub mod sketches;
 pub mod times;
 pub mod utc;
 pub mod value;
+pub mod wall_clock;
 pub mod zones;

@@ -39,6 +39,7 @@ use futures::StreamExt;
 use tallymesh_protocol::sql::{PgClient, SqlStatement};
 use tokio::runtime::Handle;
 
+use crate::functions::wall_clock::WallClock;
 use crate::output::answer::ANSWER_BYTES_MAX;
 use crate::plan::rewrites::session_zone::InSessionZone;
 use crate::table::columns::Columns;
@@ -95,12 +96,13 @@ pub fn set_up_session(
     lookup::register(state, &known)
 }
 
-/// Makes dates and `now()` follow the session's time zone. `to_timestamp` stays in UTC: with
-/// another zone, DataFusion's takes the seconds since 1970 for a local time.
+/// Makes dates and `now()` follow the session's time zone. `to_timestamp` is left to the dialect: with
+/// another zone than UTC, DataFusion's takes the seconds since 1970 for a local time.
 fn follow_zone(state: &mut SessionState, zone: &str) -> Result<()> {
     if let Some(now) = state.udf("now")?.inner().with_updated_config(state.config_options()) {
         state.register_udf(Arc::new(now))?;
     }
+    state.register_udf(Arc::new(WallClock::new(zone).into()))?;
     state.register_function_rewrite(Arc::new(InSessionZone(zone.to_owned())))
 }
 

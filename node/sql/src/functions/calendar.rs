@@ -1,15 +1,22 @@
-//! Adds days and months to times in a zone with clock changes, also in `generate_series`. Where a
-//! local time is skipped or repeated, DataFusion's sum fails, and its series silently ends.
+//! Calculates with days and months: multiplies intervals, which DataFusion cannot, and adds them to
+//! times in a zone with clock changes, also in `generate_series`. Where a local time is skipped or
+//! repeated, DataFusion's sum fails, and its series silently ends.
+//!
+//! The zone's rules are Arrow's, because the results must match those of its `date_trunc`.
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{AsArray, Int64Array, RecordBatch, TimestampNanosecondArray};
+use datafusion::arrow::array::timezone::Tz;
+use datafusion::arrow::array::{
+    AsArray, Int64Array, IntervalMonthDayNanoArray, RecordBatch, TimestampNanosecondArray,
+};
 use datafusion::arrow::compute::{cast, try_binary};
 use datafusion::arrow::datatypes::{
-    DataType, Field, Int64Type, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit,
-    Schema, TimeUnit,
+    DataType, Field, Float64Type, Int64Type, IntervalMonthDayNano, IntervalMonthDayNanoType,
+    IntervalUnit, Schema, TimeUnit, TimestampSecondType,
 };
 use datafusion::arrow::error::ArrowError;
+use datafusion::arrow::temporal_conversions::as_datetime_with_timezone;
 use datafusion::catalog::{MemTable, TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::utils::take_function_args;
 use datafusion::common::{DFSchema, Result, ScalarValue, exec_err, plan_err};
@@ -19,55 +26,135 @@ use datafusion::logical_expr::{
     Volatility,
 };
 use datafusion::sql::sqlparser::ast::BinaryOperator;
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::Offset;
 use jiff::{Span, Timestamp};
 
-use crate::functions::zones::{wall_clock_offset, with_rules};
+use crate::functions::zones::with_rules;
 
 pub const SERIES: &str = "generate_series";
 /// Maximum number of steps of a series in days or months: more than the days that times can span.
 const STEPS_MAX: usize = 250_000;
+const SECOND_NANOS: i128 = 1_000_000_000;
+const DAY_SECONDS: i64 = 86_400;
+const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 
 /// The unit and zone of a time, if that zone has rules.
-fn zoned(of: &DataType) -> Option<(TimeUnit, TimeZone)> {
+fn zoned(of: &DataType) -> Option<(TimeUnit, Tz)> {
     let DataType::Timestamp(unit, Some(zone)) = of else { return None };
-    Some((*unit, with_rules(zone)?))
+    with_rules(zone).and(zone.parse().ok()).map(|zone| (*unit, zone))
 }
 
-/// Adds months and days by the wall clock, and then the rest. Times are nanoseconds since 1970.
-fn add(time: i128, step: IntervalMonthDayNano, zone: &TimeZone) -> Option<i128> {
-    let mut time = Timestamp::from_nanosecond(time).ok()?;
+/// How far a zone is ahead of UTC at a second since 1970, in seconds.
+fn offset(second: i64, zone: Tz) -> Option<i64> {
+    let local = as_datetime_with_timezone::<TimestampSecondType>(second, zone)?.naive_local();
+    Some(local.and_utc().timestamp() - second)
+}
+
+/// The instant of a wall-clock time. As in PostgreSQL, one that is repeated is the later one, and
+/// one that is skipped has the offset from before. Times are nanoseconds since 1970.
+fn instant(local: i128, zone: Tz) -> Option<i128> {
+    let second = i64::try_from(local.div_euclid(SECOND_NANOS)).ok()?;
+    let after = offset(second + DAY_SECONDS, zone)?;
+    let is_after = offset(second - after, zone)? == after;
+    let offset = if is_after { after } else { offset(second - DAY_SECONDS, zone)? };
+    Some(local - i128::from(offset) * SECOND_NANOS)
+}
+
+/// Adds months and days by the wall clock, and then the rest.
+fn add(mut time: i128, step: IntervalMonthDayNano, zone: Tz) -> Option<i128> {
     if (step.months, step.days) != (0, 0) {
-        let local = zone.to_datetime(time);
+        let offset = offset(i64::try_from(time.div_euclid(SECOND_NANOS)).ok()?, zone)?;
+        let local = Timestamp::from_nanosecond(time + i128::from(offset) * SECOND_NANOS).ok()?;
+        let local = Offset::UTC.to_datetime(local);
         let local = local.checked_add(Span::new().try_months(step.months).ok()?).ok()?;
         let local = local.checked_add(Span::new().try_days(step.days).ok()?).ok()?;
-        let offset = wall_clock_offset(zone, Offset::UTC.to_timestamp(local).ok()?);
-        time = offset.to_timestamp(local).ok()?;
+        time = instant(Offset::UTC.to_timestamp(local).ok()?.as_nanosecond(), zone)?;
     }
-    Some(time.as_nanosecond() + i128::from(step.nanoseconds))
+    Some(time + i128::from(step.nanoseconds))
 }
 
-/// Plans `time + interval` and `time - interval` in such zones.
-#[derive(Debug)]
-pub struct Sums;
+/// Multiplies as PostgreSQL does: parts of months become days, 30 to a month, and parts of days
+/// become hours. The result has whole microseconds.
+fn multiply(interval: IntervalMonthDayNano, by: f64) -> Option<IntervalMonthDayNano> {
+    let whole = |number: f64| (number.abs() < 9e15).then_some(number as i64);
+    let (months, days) = (f64::from(interval.months) * by, f64::from(interval.days) * by);
+    let days_of_months = (months.fract() * 30e6).round() / 1e6;
+    let part = days.fract() + days_of_months.fract();
+    let days = days.trunc() + days_of_months.trunc() + part.trunc();
+    let micros = part.fract() * DAY_SECONDS as f64 * 1e6 + interval.nanoseconds as f64 / 1e3 * by;
+    let [months, days] = [months, days].map(|number| i32::try_from(whole(number)?).ok());
+    Some(IntervalMonthDayNano::new(months?, days?, whole(micros.round())? * 1_000))
+}
 
-impl ExprPlanner for Sums {
+/// Plans products of intervals, and their sums with times in such zones.
+#[derive(Debug)]
+pub struct Arithmetic;
+
+impl ExprPlanner for Arithmetic {
     fn plan_binary_op(
         &self,
         expr: RawBinaryExpr,
         schema: &DFSchema,
     ) -> Result<PlannerResult<RawBinaryExpr>> {
-        let interval = DataType::Interval(IntervalUnit::MonthDayNano);
-        if !matches!(expr.op, BinaryOperator::Plus | BinaryOperator::Minus)
-            || !expr.right.get_type(schema).is_ok_and(|of| of == interval)
-            || !expr.left.get_type(schema).is_ok_and(|of| zoned(&of).is_some())
-        {
+        use BinaryOperator::{Minus, Multiply, Plus};
+        // The left side may be a long chain, whose type would be worked out anew for each link.
+        let right = expr.right.get_type(schema).unwrap_or(DataType::Null);
+        let may_apply = match expr.op {
+            Plus | Minus => right == INTERVAL || zoned(&right).is_some(),
+            Multiply => right == INTERVAL || !matches!(expr.left, Expr::BinaryExpr(_)),
+            _ => false,
+        };
+        let Some(Ok(left)) = may_apply.then(|| expr.left.get_type(schema)) else {
             return Ok(PlannerResult::Original(expr));
-        }
-        let step = if expr.op == BinaryOperator::Minus { -expr.right } else { expr.right };
-        let sum = ScalarUDF::from(AddInterval(Signature::any(2, Volatility::Immutable)));
-        Ok(PlannerResult::Planned(sum.call(vec![expr.left, step])))
+        };
+        let signature = Signature::any(2, Volatility::Immutable);
+        let sum =
+            |time, step| ScalarUDF::from(AddInterval(signature.clone())).call(vec![time, step]);
+        let product = |step, by| ScalarUDF::from(Multiple(signature.clone())).call(vec![step, by]);
+        let is_time = |of| zoned(of).is_some();
+        // A parameter has no type yet while its statement is only described.
+        let is_number = |of: &DataType| of.is_numeric() || of.is_null();
+        Ok(PlannerResult::Planned(match (&expr.op, left == INTERVAL, right == INTERVAL) {
+            (Plus, _, true) if is_time(&left) => sum(expr.left, expr.right),
+            (Plus, true, _) if is_time(&right) => sum(expr.right, expr.left),
+            (Minus, _, true) if is_time(&left) => sum(expr.left, -expr.right),
+            (Multiply, true, _) if is_number(&right) => product(expr.left, expr.right),
+            (Multiply, _, true) if is_number(&left) => product(expr.right, expr.left),
+            _ => return Ok(PlannerResult::Original(expr)),
+        }))
     }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Multiple(Signature);
+
+impl ScalarUDFImpl for Multiple {
+    fn name(&self) -> &str {
+        "multiple"
+    }
+
+    fn signature(&self) -> &Signature {
+        &self.0
+    }
+
+    fn return_type(&self, _: &[DataType]) -> Result<DataType> {
+        Ok(INTERVAL)
+    }
+
+    fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let [steps, factors] = take_function_args(self.name(), &args.args)?;
+        let factors = cast(&factors.to_array(args.number_rows)?, &DataType::Float64)?;
+        let products: IntervalMonthDayNanoArray = try_binary(
+            steps.to_array(args.number_rows)?.as_primitive::<IntervalMonthDayNanoType>(),
+            factors.as_primitive::<Float64Type>(),
+            |step, by| multiply(step, by).ok_or_else(|| out_of_range("an interval")),
+        )?;
+        Ok(ColumnarValue::Array(Arc::new(products)))
+    }
+}
+
+fn out_of_range(what: &str) -> ArrowError {
+    ArrowError::ComputeError(format!("{what} is out of range"))
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -92,7 +179,7 @@ impl ScalarUDFImpl for AddInterval {
             return exec_err!("an interval is added to something that is no time");
         };
         let unit_nanos: i128 = match unit {
-            TimeUnit::Second => 1_000_000_000,
+            TimeUnit::Second => SECOND_NANOS,
             TimeUnit::Millisecond => 1_000_000,
             TimeUnit::Microsecond => 1_000,
             TimeUnit::Nanosecond => 1,
@@ -103,9 +190,9 @@ impl ScalarUDFImpl for AddInterval {
             times.as_primitive::<Int64Type>(),
             steps.as_primitive::<IntervalMonthDayNanoType>(),
             |time, step| {
-                add(i128::from(time) * unit_nanos, step, &zone)
+                add(i128::from(time) * unit_nanos, step, zone)
                     .and_then(|sum| i64::try_from(sum.div_euclid(unit_nanos)).ok())
-                    .ok_or_else(|| ArrowError::ComputeError("a time is out of range".to_owned()))
+                    .ok_or_else(|| out_of_range("a time"))
             },
         )?;
         Ok(ColumnarValue::Array(cast(&sums, args.return_type())?))
@@ -130,12 +217,14 @@ impl TableFunctionImpl for Series {
             && let ScalarValue::IntervalMonthDayNano(Some(step)) = *step
             && (step.months, step.days) != (0, 0)
             && let Some((_, zone)) = zoned(&start.data_type())
-            && let Some(((start, name), (end, _))) = nanos(start).zip(nanos(end))
+            && let Some(((start, name), (end, zone_of_end))) = nanos(start).zip(nanos(end))
+            && let Some(end) =
+                zone_of_end.map_or_else(|| instant(end.into(), zone), |_| Some(end.into()))
         {
-            let next = |time: &i64| i64::try_from(add(i128::from(*time), step, &zone)?).ok();
+            let next = |time: &i64| i64::try_from(add(i128::from(*time), step, zone)?).ok();
             let is_rising = next(&start).is_none_or(|second| second > start);
             let times: Vec<i64> = std::iter::successors(Some(start), next)
-                .take_while(|time| if is_rising { *time <= end } else { *time >= end })
+                .take_while(|&time| if is_rising { end >= time.into() } else { end <= time.into() })
                 .take(STEPS_MAX + 1)
                 .collect();
             if times.len() > STEPS_MAX {

@@ -66,32 +66,39 @@ const PATTERNS: [(&str, &str); 39] = [
     ("ss", "%S"),
 ];
 
+/// PostgreSQL's other patterns, which it takes in upper and lower case.
+const LACKING: &str = "month mon day dy iddd iyyy iyy iy iw id i yyy y ww w d j cc rm ssss ms us q ff fm \
+                       fx tzh tzm tz of th bc ad";
+
 /// Converts `YYYY-MM-DD` to `%Y-%m-%d`. Text in double quotes is kept.
 ///
 /// # Errors
-/// A letter is no known pattern. Kept as it is, `WW` would put all weeks into one group.
+/// It has a pattern that is [`LACKING`]. Kept as it is, `WW` would put all weeks into one group.
 pub fn strftime(pattern: &str) -> Result<String> {
     let (mut made, mut rest, mut is_text) = (String::new(), pattern, false);
     while let Some(letter) = rest.chars().next() {
         let found = PATTERNS.iter().find(|(name, _)| !is_text && rest.starts_with(name));
+        let known_len = found.map_or(0, |(name, _)| name.len());
+        let lacking =
+            LACKING.split(' ').filter(|name| !is_text && name.len() > known_len).find_map(|name| {
+                rest.get(..name.len()).filter(|begin| begin.eq_ignore_ascii_case(name))
+            });
+        if let Some(word) = lacking {
+            return plan_err!(
+                "`{word}` is no pattern of times here: there are YYYY, Q, MM, Mon, DD, Dy, HH24, MI \
+                 and SS, and IYYY, IW and ID for weeks; put text in double quotes"
+            );
+        }
         match found {
             Some((name, own)) => {
                 made.push_str(own);
                 rest = &rest[name.len()..];
             }
             None => {
-                match letter {
-                    '"' => is_text = !is_text,
-                    // ISO 8601 has `T` and `Z`, and people leave out their quotes.
-                    'A'..='S' | 'U'..='Y' | 'a'..='z' if !is_text => {
-                        let word = rest.split(|c: char| !c.is_ascii_alphabetic()).next();
-                        return plan_err!(
-                            "`{}` is no pattern of times: there are YYYY, Q, MM, Mon, DD, Dy, HH24, \
-                             MI and SS, and IYYY, IW and ID for weeks; put text in double quotes",
-                            word.unwrap_or_default()
-                        );
-                    }
-                    _ => made.push(letter),
+                if letter == '"' {
+                    is_text = !is_text;
+                } else {
+                    made.push(letter);
                 }
                 rest = &rest[letter.len_utf8()..];
             }
@@ -141,7 +148,7 @@ impl ScalarUDFImpl for Age {
 
 /// Converts times to local wall-clock times, in microseconds, because days and months begin by
 /// local time.
-fn local(times: &ColumnarValue, rows: usize) -> Result<TimestampMicrosecondArray> {
+pub fn local(times: &ColumnarValue, rows: usize) -> Result<TimestampMicrosecondArray> {
     let times = times.to_array(rows)?;
     let zone = match times.data_type() {
         DataType::Timestamp(_, zone) => zone.clone(),

@@ -209,7 +209,7 @@ impl ScalarUDFImpl for AtTimeZone {
 }
 
 /// The offset of a local time. Times that are skipped or repeated are resolved as in PostgreSQL.
-pub fn wall_clock_offset(zone: &TimeZone, local: Timestamp) -> Offset {
+fn wall_clock_offset(zone: &TimeZone, local: Timestamp) -> Offset {
     match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(local)).offset() {
         AmbiguousOffset::Unambiguous { offset } => offset,
         AmbiguousOffset::Gap { before, .. } => before,

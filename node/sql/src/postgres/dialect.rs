@@ -20,9 +20,10 @@ use datafusion::sql::sqlparser::ast::{
 use tallymesh_protocol::sql::PgClient;
 
 use super::catalog::{INFORMATION, SYSTEM};
-use super::expressions::{array, boolean, literal, null, number, text};
+use super::expressions::{array, boolean, literal, null, number, text, written};
 use super::names::{self, folded};
-use super::{PUBLIC, empty, values};
+use super::{PUBLIC, UTC, empty, values};
+use crate::functions::wall_clock::WALL_CLOCK;
 pub use parameters::{ImpliedTypes, placeholders};
 
 /// Maximum number of `LIKE ANY` patterns in a statement. Each becomes an operator, but only after
@@ -102,6 +103,11 @@ impl Dialect<'_> {
                 .and_then(|list| values::list(list).ok())
                 .map(|list| with_list(expr.clone(), list)),
             Expr::Function(function) => functions::replacement(function, self.client),
+            Expr::Cast { expr, data_type, .. }
+                if self.client.time_zone != UTC && casts::is_to_wall_clock(expr, data_type) =>
+            {
+                written(&format!("CAST({WALL_CLOCK}($1) AS {data_type})"), &[expr])
+            }
             Expr::Cast { expr, data_type, .. } => casts::replacement(expr, data_type),
             Expr::BinaryOp { left, op, right } => operators::replacement(left, op, right),
             Expr::Like { negated, any, expr, pattern, escape_char: Some(escape) } => {

@@ -12,6 +12,7 @@ use datafusion::physical_expr::PhysicalExpr;
 use tallymesh_protocol::sql::Period;
 use tallymesh_protocol::time::DAY_MS;
 
+use crate::functions::wall_clock::WALL_CLOCK;
 use crate::table::bounds::Bounds;
 use crate::table::columns::{EVENTS, METRIC, TIME};
 use crate::table::files::{EVENT, values_in};
@@ -96,6 +97,7 @@ fn width_ms(expr: &Expr) -> Option<i64> {
             DataType::Date32 => Some(width_ms(expr)?.max(DAY_MS)),
             _ => None,
         },
+        Expr::ScalarFunction(call) if call.name() == WALL_CLOCK => width_ms(call.args.first()?),
         Expr::ScalarFunction(call) if call.name() == "date_trunc" => {
             let days = match call.args.first()?.as_literal()?.try_as_str()?? {
                 "second" | "minute" | "hour" | "day" => 1,

@@ -59,6 +59,10 @@ fn has_date_part(number: &Expr) -> bool {
         match term {
             Expr::ScalarFunction(call) if call.name() == "date_part" => return true,
             Expr::BinaryExpr(BinaryExpr { left, right, .. }) => terms.extend([&**left, &**right]),
+            Expr::Negative(inner) => terms.push(inner),
+            Expr::AggregateFunction(call) if call.func.name() != "count" => {
+                terms.extend(&call.params.args);
+            }
             _ => {}
         }
     }

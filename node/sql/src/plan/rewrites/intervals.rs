@@ -16,8 +16,8 @@ use datafusion::common::utils::take_function_args;
 use datafusion::common::{DFSchema, Result, exec_datafusion_err};
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ExprSchemable, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility,
+    BinaryExpr, ColumnarValue, Expr, ExprSchemable, Operator, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature, Volatility,
 };
 use tallymesh_protocol::time::DAY_MS;
 
@@ -48,6 +48,17 @@ impl FunctionRewrite for IntervalsByLength {
         let lengths: Vec<&mut Expr> = match &mut expr {
             Expr::ScalarFunction(call) if call.name() == "date_part" => {
                 call.args.iter_mut().filter(|of| is_duration(of)).collect()
+            }
+            // Days are taken from the days of a difference, not from its hours.
+            Expr::BinaryExpr(BinaryExpr { left, op: Operator::Plus | Operator::Minus, right }) => {
+                // The right side comes first, because the left one may be a long chain.
+                if is_interval(right) && is_duration(left) {
+                    vec![left]
+                } else if is_duration(right) && is_interval(left) {
+                    vec![right]
+                } else {
+                    Vec::new()
+                }
             }
             other => {
                 let mut sides = match other {

@@ -27,12 +27,16 @@ impl FunctionRewrite for InSessionZone {
     ) -> Result<Transformed<Expr>> {
         let is_time =
             |of: &Expr| matches!(of.get_type(schema), Ok(DataType::Timestamp(_, Some(_))));
+        let is_date = |of: &Expr| matches!(of.get_type(schema), Ok(DataType::Date32));
         let mut dates: Vec<&mut Expr> = match &mut expr {
-            Expr::BinaryExpr(BinaryExpr { left, op: Operator::Minus, right }) => vec![left, right],
+            Expr::BinaryExpr(BinaryExpr { left, op: Operator::Minus, right }) => {
+                // The left side may be a long chain of numbers.
+                if is_date(right) || is_time(right) { vec![left, right] } else { Vec::new() }
+            }
             other => compared(other),
         };
         let has_time = dates.iter().any(|side| is_time(side));
-        dates.retain(|side| has_time && matches!(side.get_type(schema), Ok(DataType::Date32)));
+        dates.retain(|side| has_time && is_date(side));
         let is_changed = !dates.is_empty();
         for date in dates {
             let local = DataType::Timestamp(TimeUnit::Microsecond, Some(self.0.as_str().into()));

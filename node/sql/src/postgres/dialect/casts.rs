@@ -1,6 +1,6 @@
 //! Casts to types that DataFusion lacks, such as `regclass`.
 
-use datafusion::sql::sqlparser::ast::{DataType, Expr};
+use datafusion::sql::sqlparser::ast::{DataType, Expr, TimezoneInfo};
 
 use crate::postgres::catalog::Relation;
 use crate::postgres::expressions::{
@@ -27,6 +27,12 @@ fn named_by(expr: &Expr) -> Option<&Expr> {
         .and_then(|part| part.as_ident())
         .is_some_and(|name| name.value == TABLE_NAME);
     arguments(function).first().copied().filter(|_| is_it)
+}
+
+/// Whether a cast may turn an instant into a time without a zone.
+pub fn is_to_wall_clock(expr: &Expr, to: &DataType) -> bool {
+    matches!(to, DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone))
+        && !matches!(expr, Expr::Value(_))
 }
 
 pub fn replacement(expr: &Expr, to: &DataType) -> Option<Expr> {

@@ -12,14 +12,18 @@ pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Exp
         BinaryOperator::StringConcat => {
             Some(text(&format!("{}{}", literal(left)?, literal(right)?)))
         }
-        // DataFusion cannot multiply intervals, as in `interval '5 minutes' * n`.
+        // `interval '5 minutes' * n` becomes a duration, of which DataFusion can take averages.
         BinaryOperator::Multiply => {
             let ((Expr::Interval(interval), times) | (times, Expr::Interval(interval))) =
                 (left, right)
             else {
                 return None;
             };
-            written(&multiple_of(literal(&interval.value)?)?, &[times])
+            let micros = micros(literal(&interval.value)?)?;
+            written(
+                &format!("arrow_cast(CAST(($1) * {micros} AS BIGINT), 'Duration(Microsecond)')"),
+                &[times],
+            )
         }
         // The catalog here stores functions by name. In PostgreSQL, 0 means that there is no
         // function.
@@ -47,21 +51,16 @@ pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Exp
     }
 }
 
-/// Returns SQL for `$1` times an interval such as `5 minutes`. Days and months stay those of the
-/// calendar, whose length varies.
-fn multiple_of(interval: &str) -> Option<String> {
+/// Returns an interval such as `5 minutes` in microseconds. `None` for days and months, whose length
+/// varies; [`crate::functions::calendar`] multiplies those.
+fn micros(interval: &str) -> Option<i64> {
     let interval = interval.to_lowercase();
     let (number, unit) = interval.trim().split_once(' ')?;
-    let number: i64 = number.parse().ok()?;
     let seconds = match unit.trim().trim_end_matches('s') {
         "second" | "sec" => 1,
         "minute" | "min" => 60,
         "hour" => 3_600,
-        unit @ ("day" | "week" | "month" | "year") => {
-            return Some(format!("CAST(CAST(($1) * {number} AS TEXT) || ' {unit}' AS INTERVAL)"));
-        }
         _ => return None,
     };
-    let micros = number.checked_mul(seconds * 1_000_000)?;
-    Some(format!("arrow_cast(CAST(($1) * {micros} AS BIGINT), 'Duration(Microsecond)')"))
+    number.parse::<i64>().ok()?.checked_mul(seconds * 1_000_000)
 }

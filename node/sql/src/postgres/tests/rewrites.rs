@@ -48,6 +48,15 @@ async fn days_are_added_across_local_times_that_are_skipped_or_repeated() {
     }
 }
 
+/// Arrow's rules for Vancouver are out of date, but a session must not mix them with others.
+#[tokio::test(flavor = "multi_thread")]
+async fn days_that_are_added_begin_where_date_trunc_says() {
+    let client = PgClient { time_zone: "America/Vancouver".to_owned(), ..client() };
+    let sql = "select count(*) from generate_series('2026-10-15'::timestamptz, \
+               '2026-12-01'::timestamptz, '1 day') as day where day = date_trunc('day', day)";
+    assert_eq!(Bench::new().await.told_as(sql, client).await, "48");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn dates_and_the_present_follow_the_time_zone_of_the_session() {
     let bench = Bench::new().await;
@@ -73,6 +82,7 @@ async fn what_would_give_a_wrong_number_is_refused() {
         ("select count(*) from (select 1 union all select 1 except all select 1) t", "`all`"),
         ("select 1 intersect all select 1", "`all`"),
         ("select to_char(now(), 'YYYY-WW')", "`WW` is no pattern"),
+        ("select to_char(now(), 'SSSS')", "`SSSS` is no pattern"),
         ("select to_char(now(), 'MON D')", "`MON` is no pattern"),
         ("select count(distinct named_struct('coupons', 1, 'registers', 2))", "users(users)"),
     ] {
