@@ -9,6 +9,7 @@
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh zipf         # bytes on the kind of events for which 15 a minute were estimated
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh merged       # the same for eight days, after the node has merged their files
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh property     # a question that no metric foresaw, over a day of 3 million events
+    ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh wide         # hundreds of rare properties, in columns and as JSON
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh steady       # what piles up while events come faster than files are written
     ~/.cache/tallymesh-duckdb/bin/python ops/bench/history.py target/release/tallymesh cold         # 90 days that are in S3 alone; S3=http://127.0.0.1:8333 names a server
 
@@ -359,6 +360,37 @@ def asked(program, directory, events=3_000_000, times=20):
                 print(f"ClickHouse, properties as {'JSON text' if kind == 'texts' else 'type JSON'}, {name}: {percentiles(lambda: server.ask(sql), times)}")
 
 
+def wide(program, directory, events=1_000_000, properties=300):
+    """Each event has a page, and one of many rare properties. Those get columns if a metric counts by them."""
+    path, draw, began_ms = directory / "events.ndjson", random.Random(1), int(time.time() - 7_200) * 1_000
+    with open(path, "w") as out:
+        for n in range(events):
+            own = {"page": f"/{draw.randrange(50)}", f"p{draw.randrange(properties)}": f"v{draw.randrange(20)}"}
+            print(json.dumps({"event": "view", "event_id": str(n), "timestamp": began_ms + n * 3_600_000 // events, "user_id": f"u{draw.randrange(50_000)}", "properties": own}, separators=(",", ":")), file=out)
+
+    def search(node, **asked):
+        asked |= {"from": began_ms, "to": began_ms + 3_600_000}
+        while cursor := node.get("/v1/events", **asked).get("cursor"):
+            if "search" not in asked:
+                break
+            asked["cursor"] = cursor
+
+    for name, defined in (("JSON", 0), ("columns", properties)):
+
+        def send(_program, node, _events):
+            for first in range(0, defined, 4):
+                metric = {"name": f"by_{first}", "event": ["never"], "dimensions": [f"p{n}" for n in range(first, first + 4)]}
+                urllib.request.urlopen(urllib.request.Request(f"{node.url}/v1/definitions", json.dumps(metric).encode(), {"content-type": "application/json"}))
+            node.tell("seed", "--file", path)
+
+        print(name)
+        node, _ = until_parquet(program, directory / name, events, send)
+        print_sizes(node)
+        with node.start(*SMALL):
+            print("  the latest page:", percentiles(lambda: search(node), 9))
+            print("  a search that finds nothing:", percentiles(lambda: search(node, search="nowhere"), 5))
+
+
 def steady(program, directory, events=18_000_000, rate=300_000):
     node = Node(program, directory, Lake("directory", directory))
     names = ("shard_raw_bytes", "shard_window_bytes", "shard_window_staying_bytes", "shard_raw_file_bytes", "shard_file_bytes")
@@ -406,7 +438,7 @@ def cold(program, directory, events=2_000_000, times=20):
 
 
 def main():
-    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "zipf": zipf, "merged": merged, "entropy": entropy, "property": asked, "steady": steady, "cold": cold}
+    whats = {"ingest": ingest, "rows": rows, "parquet": parquet, "zipf": zipf, "merged": merged, "entropy": entropy, "property": asked, "wide": wide, "steady": steady, "cold": cold}
     if len(sys.argv) < 3 or sys.argv[2] not in whats:
         sys.exit(__doc__)
     program = pathlib.Path(sys.argv[1]).resolve()

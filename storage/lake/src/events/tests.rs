@@ -414,6 +414,43 @@ fn a_search_finds_the_same_events_in_batches_and_in_files() {
     assert_eq!(ask(&state), before);
 }
 
+/// The runs of nulls reach across the pieces in which columns are decoded, and a range skips rows.
+#[test]
+fn many_sparse_columns_give_each_event_its_own_properties() {
+    let properties = |n: i64| -> serde_json::Value {
+        // The higher its number, the rarer a property is.
+        let has = |at: &i64| (n + at) % (1 + at * at * 4) == 0;
+        let value = |at: i64| match at % 3 {
+            0 => serde_json::Value::from(n.to_string()),
+            1 => n.into(),
+            _ => (n % 2 == 0).into(),
+        };
+        (0..40).filter(has).map(|at| (format!("p{at}"), value(at))).collect()
+    };
+    let event = |n: i64| {
+        let (time_ms, properties) = (T0 + n, properties(n));
+        format!(
+            r#"{{"event":"e","event_id":"{n}","timestamp":{time_ms},"properties":{properties}}}"#
+        )
+    };
+    let mut state = shard_of(&(0..10_000).map(event).collect::<Vec<_>>());
+    let mut typing = Typing::default();
+    let known = typing.known.entry("default".to_owned()).or_default();
+    known.defined.extend((0..40).map(|at| format!("p{at}")));
+    let Written { bytes, file } = leave(&mut state, &mut typing).remove(0);
+    assert_eq!(typing.known["default"].columns.len(), 40);
+    let file = ParquetEvents::open(&file.name, bytes.into()).expect("opens");
+    for first in [0, 3_000, 5_000] {
+        let mut read: Vec<serde_json::Value> = Vec::new();
+        let mut each = |raw: &RawEvent<'_>| {
+            read.push(serde_json::from_str(raw.event.properties.expect("some")).expect("JSON"));
+            Ok(())
+        };
+        file.read(T0 + first..i64::MAX, &|_| true, &mut each).expect("reads");
+        assert!(read.into_iter().eq((first..10_000).map(properties)), "from {first}");
+    }
+}
+
 #[test]
 fn a_file_is_sorted_and_the_same_from_batches_as_from_decoded_events() {
     let event = |n: i64| {
