@@ -36,7 +36,7 @@ pub const SERIES: &str = "generate_series";
 const STEPS_MAX: usize = 250_000;
 const SECOND_NANOS: i128 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
-const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+pub const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 
 /// The unit and zone of a time, if that zone has rules.
 fn zoned(of: &DataType) -> Option<(TimeUnit, Tz)> {

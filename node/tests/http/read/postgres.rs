@@ -421,6 +421,37 @@ async fn exchange(stream: &mut TcpStream, messages: &[(&str, &[u8])]) -> String 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn filters_by_the_wall_clock_follow_the_session_and_warn_of_expired_events() {
+    let Some(node) = node(|_| {}).await else { return };
+    send(&node).await;
+    let client = connect(&node, "").await.expect("let in");
+    told(&client, "set time zone 'Asia/Kathmandu'").await;
+    // That day began between the two purchases.
+    let count = "select count(*) from events where time::timestamp >= '2026-01-02'";
+    assert_eq!(told(&client, count).await, ["2"]);
+    assert_eq!(
+        told(&client, "select count(*) from events where time < date '2026-01-02'").await,
+        ["1"]
+    );
+
+    let address = node.node().postgres_address().expect("a port");
+    let mut stream = TcpStream::connect(address).await.expect("connected");
+    exchange(&mut stream, &[("", b"\0\x03\0\0user\0a\0TimeZone\0Asia/Kathmandu\0\0")]).await;
+    let mut warns = async |sql: &str| {
+        exchange(&mut stream, &[("Q", format!("{sql}\0").as_bytes())]).await.contains("WARNING")
+    };
+    assert!(!warns(count).await);
+    node.set(json!({"retention.raw": "0s"})).await;
+    in_time("expired events", async {
+        while !warns("select count(*) from events where time >= '2026-01-02'").await {
+            pause().await;
+        }
+    })
+    .await;
+    assert!(warns(count).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_driver_that_remembers_columns_is_told_to_prepare_again_when_they_change() {
     let Some(node) = node(|_| {}).await else { return };
     send(&node).await;

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::AsArray;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{
-    DataType, DurationMicrosecondType, IntervalMonthDayNano, IntervalMonthDayNanoType,
-    IntervalUnit, TimeUnit,
+    DataType, DurationMicrosecondType, IntervalMonthDayNano, IntervalMonthDayNanoType, TimeUnit,
 };
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
@@ -22,8 +21,8 @@ use datafusion::logical_expr::{
 use tallymesh_protocol::time::DAY_MS;
 
 use super::sides::compared;
+use crate::functions::calendar::INTERVAL;
 
-const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 const DAY_NANOS: i128 = DAY_MS as i128 * 1_000_000;
 /// The length of a month in comparisons, in days.
 const MONTH_DAYS: i128 = 30;
