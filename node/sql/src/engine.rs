@@ -36,11 +36,11 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::fragments::{self, Pick, Split};
-use crate::functions::calendar::SERIES;
 use crate::functions::md5::Md5;
 use crate::functions::objects::JsonObject;
 use crate::functions::properties::{JsonText, Planner, literal};
 use crate::functions::quantiles::ShareSketches;
+use crate::functions::series::{self, SERIES};
 use crate::functions::sketches::{Quantile, Users};
 use crate::functions::times::Age;
 use crate::functions::{calendar, journeys, utc};
@@ -54,6 +54,7 @@ use crate::plan::rewrites::arithmetic::{RoundingCasts, Widen};
 use crate::plan::rewrites::intervals::IntervalsByLength;
 use crate::plan::rewrites::numbers::TextAsNumber;
 use crate::plan::rewrites::refused::{DistinctSketches, check_set_operations};
+use crate::plan::rewrites::texts::NumberAsText;
 use crate::plan::scans::Scans;
 use crate::plan::settings::Settings;
 use crate::postgres;
@@ -146,6 +147,7 @@ impl Engine {
             ScalarUDF::from(Age::default()),
             ScalarUDF::from(JsonObject::default()),
             ScalarUDF::from(Md5::default()),
+            ScalarUDF::from(series::List::default()),
         ];
         base.scalar_functions().get_or_insert_default().extend(own.map(Arc::new));
         let own = [AggregateUDF::from(Users::default()), AggregateUDF::from(Quantile::default())]
@@ -155,10 +157,15 @@ impl Engine {
         let runtime =
             RuntimeEnvBuilder::new().with_metadata_cache_limit(FOOTERS_BYTES_MAX).build()?;
         let mut base = base.build();
-        if let Some(series) = base.table_functions().get(SERIES).map(|it| it.function().clone()) {
-            base.register_udtf(SERIES, Arc::new(calendar::Series(series)));
+        if let Some(table) = base.table_functions().get(SERIES).map(|it| it.function().clone()) {
+            base.register_udtf(SERIES, Arc::new(series::Table(table)));
+        }
+        for (name, alias) in [("var_samp", "variance"), ("bool_and", "every")] {
+            let function = Arc::unwrap_or_clone(base.udaf(name)?);
+            base.register_udaf(Arc::new(function.with_aliases([alias])))?;
         }
         base.register_function_rewrite(Arc::new(TextAsNumber))?;
+        base.register_function_rewrite(Arc::new(NumberAsText))?;
         base.register_function_rewrite(Arc::new(IntervalsByLength))?;
         base.register_function_rewrite(Arc::new(RoundingCasts))?;
         base.register_function_rewrite(Arc::new(DistinctSketches))?;

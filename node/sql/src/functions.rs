@@ -7,6 +7,7 @@ pub mod md5;
 pub mod objects;
 pub mod properties;
 pub mod quantiles;
+pub mod series;
 pub mod sketches;
 pub mod times;
 pub mod utc;

@@ -90,6 +90,7 @@ pub fn set_up_session(
     // DataFusion's own `information_schema` has different columns.
     options.catalog.information_schema = false;
     options.execution.time_zone = client.time_zone.parse().ok();
+    state.register_function_rewrite(Arc::new(InSessionZone(client.time_zone.clone())))?;
     if client.time_zone != UTC {
         follow_zone(state, &client.time_zone)?;
     }
@@ -103,7 +104,8 @@ fn follow_zone(state: &mut SessionState, zone: &str) -> Result<()> {
         state.register_udf(Arc::new(now))?;
     }
     state.register_udf(Arc::new(WallClock::new(zone).into()))?;
-    state.register_function_rewrite(Arc::new(InSessionZone(zone.to_owned())))
+    state.add_analyzer_rule(Arc::new(InSessionZone(zone.to_owned())));
+    Ok(())
 }
 
 /// Wraps tables in views whose timestamps have the session's time zone. Truncation and text input

@@ -158,8 +158,10 @@ fn plain_problem(text: &str) -> Problem {
         return bad("people are counted over any rows with `users(users)` and `users(sessions)`");
     }
     if has(&format!("\"{}\": List", VALUES[0])) {
-        return bad("`value` of rollups is for `quantile(value, 0.95)`; there are `sum`, `min`, \
-                    `max` and `value_count`, too");
+        return bad(
+            "`value` of rollups is for `quantile(value, 0.95)`; there are `sum`, `min` and \
+                    `max`, too, and the average is `sum(sum) / sum(value_weight)`",
+        );
     }
     if let Some(value) = text.split_once("Cannot cast string ").and_then(|(_, rest)| quoted(rest))
         && (has("of Int") || has("of Float") || has("of Decimal"))

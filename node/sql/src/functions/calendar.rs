@@ -1,25 +1,22 @@
 //! Calculates with days and months: multiplies intervals, which DataFusion cannot, and adds them to
-//! times in a zone with clock changes, also in `generate_series`. Where a local time is skipped or
-//! repeated, DataFusion's sum fails, and its series silently ends.
+//! times in a zone with clock changes. Where a local time is skipped or repeated, DataFusion's sum
+//! fails.
 //!
 //! The zone's rules are Arrow's, because the results must match those of its `date_trunc`.
 
 use std::sync::Arc;
 
 use datafusion::arrow::array::timezone::Tz;
-use datafusion::arrow::array::{
-    AsArray, Int64Array, IntervalMonthDayNanoArray, RecordBatch, TimestampNanosecondArray,
-};
+use datafusion::arrow::array::{AsArray, Int64Array, IntervalMonthDayNanoArray};
 use datafusion::arrow::compute::{cast, try_binary};
 use datafusion::arrow::datatypes::{
-    DataType, Field, Float64Type, Int64Type, IntervalMonthDayNano, IntervalMonthDayNanoType,
-    IntervalUnit, Schema, TimeUnit, TimestampSecondType,
+    DataType, Float64Type, Int64Type, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit,
+    TimeUnit, TimestampSecondType,
 };
 use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::temporal_conversions::as_datetime_with_timezone;
-use datafusion::catalog::{MemTable, TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::utils::take_function_args;
-use datafusion::common::{DFSchema, Result, ScalarValue, exec_err, plan_err};
+use datafusion::common::{DFSchema, Result, exec_err};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ExprSchemable, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
@@ -31,15 +28,12 @@ use jiff::{Span, Timestamp};
 
 use crate::functions::zones::with_rules;
 
-pub const SERIES: &str = "generate_series";
-/// Maximum number of steps of a series in days or months: more than the days that times can span.
-const STEPS_MAX: usize = 250_000;
 const SECOND_NANOS: i128 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
 pub const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 
 /// The unit and zone of a time, if that zone has rules.
-fn zoned(of: &DataType) -> Option<(TimeUnit, Tz)> {
+pub(super) fn zoned(of: &DataType) -> Option<(TimeUnit, Tz)> {
     let DataType::Timestamp(unit, Some(zone)) = of else { return None };
     with_rules(zone).and(zone.parse().ok()).map(|zone| (*unit, zone))
 }
@@ -52,7 +46,7 @@ fn offset(second: i64, zone: Tz) -> Option<i64> {
 
 /// The instant of a wall-clock time. As in PostgreSQL, one that is repeated is the later one, and
 /// one that is skipped has the offset from before. Times are nanoseconds since 1970.
-fn instant(local: i128, zone: Tz) -> Option<i128> {
+pub(super) fn instant(local: i128, zone: Tz) -> Option<i128> {
     let second = i64::try_from(local.div_euclid(SECOND_NANOS)).ok()?;
     let after = offset(second + DAY_SECONDS, zone)?;
     let is_after = offset(second - after, zone)? == after;
@@ -61,7 +55,7 @@ fn instant(local: i128, zone: Tz) -> Option<i128> {
 }
 
 /// Adds months and days by the wall clock, and then the rest.
-fn add(mut time: i128, step: IntervalMonthDayNano, zone: Tz) -> Option<i128> {
+pub(super) fn add(mut time: i128, step: IntervalMonthDayNano, zone: Tz) -> Option<i128> {
     if (step.months, step.days) != (0, 0) {
         let offset = offset(i64::try_from(time.div_euclid(SECOND_NANOS)).ok()?, zone)?;
         let local = Timestamp::from_nanosecond(time + i128::from(offset) * SECOND_NANOS).ok()?;
@@ -196,46 +190,5 @@ impl ScalarUDFImpl for AddInterval {
             },
         )?;
         Ok(ColumnarValue::Array(cast(&sums, args.return_type())?))
-    }
-}
-
-/// `generate_series` in days or months of such a zone. Other series are left to the function inside.
-#[derive(Debug)]
-pub struct Series(pub Arc<dyn TableFunctionImpl>);
-
-impl TableFunctionImpl for Series {
-    fn call_with_args(&self, args: TableFunctionArgs<'_, '_>) -> Result<Arc<dyn TableProvider>> {
-        let nanos = |time: &ScalarValue| {
-            let DataType::Timestamp(_, zone) = time.data_type() else { return None };
-            match time.cast_to(&DataType::Timestamp(TimeUnit::Nanosecond, zone)).ok()? {
-                ScalarValue::TimestampNanosecond(nanos, zone) => Some((nanos?, zone)),
-                _ => None,
-            }
-        };
-        if let [Expr::Literal(start, _), Expr::Literal(end, _), Expr::Literal(step, _)] =
-            args.exprs()
-            && let ScalarValue::IntervalMonthDayNano(Some(step)) = *step
-            && (step.months, step.days) != (0, 0)
-            && let Some((_, zone)) = zoned(&start.data_type())
-            && let Some(((start, name), (end, zone_of_end))) = nanos(start).zip(nanos(end))
-            && let Some(end) =
-                zone_of_end.map_or_else(|| instant(end.into(), zone), |_| Some(end.into()))
-        {
-            let next = |time: &i64| i64::try_from(add(i128::from(*time), step, zone)?).ok();
-            let is_rising = next(&start).is_none_or(|second| second > start);
-            let times: Vec<i64> = std::iter::successors(Some(start), next)
-                .take_while(|&time| if is_rising { end >= time.into() } else { end <= time.into() })
-                .take(STEPS_MAX + 1)
-                .collect();
-            if times.len() > STEPS_MAX {
-                return plan_err!("this series has more than {STEPS_MAX} steps");
-            }
-            let of = DataType::Timestamp(TimeUnit::Nanosecond, name.clone());
-            let schema = Arc::new(Schema::new(vec![Field::new("value", of, false)]));
-            let times = TimestampNanosecondArray::from(times).with_timezone_opt(name);
-            let rows = RecordBatch::try_new(schema.clone(), vec![Arc::new(times)])?;
-            return Ok(Arc::new(MemTable::try_new(schema, vec![vec![rows]])?));
-        }
-        self.0.call_with_args(args)
     }
 }

@@ -113,6 +113,24 @@ pub fn zone(name: &str) -> String {
     known.as_ref().and_then(TimeZone::iana_name).unwrap_or(name).to_owned()
 }
 
+/// Cuts the offset off a date or time, such as `2026-12-20 +01` or `2026-12-20T08:00Z`. PostgreSQL
+/// ignores it where it wants a local time, and JDBC always sends one. Other texts stay as they are.
+pub fn without_offset(text: &str) -> &str {
+    let are = |text: &str, allowed: &str| {
+        text.chars().all(|letter| letter.is_ascii_digit() || allowed.contains(letter))
+    };
+    if let Some((date, rest)) = text.split_at_checked("2026-12-20".len())
+        && are(date, "-")
+        && rest.starts_with([' ', 'T'])
+        && let Some((time, offset)) = rest.split_once(['+', '-', 'Z'])
+        && are(time, " T:.")
+        && are(offset, ":")
+    {
+        return text[..date.len() + time.len()].trim_end();
+    }
+    text
+}
+
 /// `age(time, earlier)`: the years, months, days and hours between them.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Age {

@@ -25,7 +25,7 @@ const KEYS: [&str; 5] = [METRIC, "source", "device_type", "country_code", DEFINE
 /// The key columns of the table of events.
 const KEYS_OF_EVENTS: [&str; 4] = ["event", "source", "device_type", "country_code"];
 /// Additive columns: the value for several windows is the sum of their values.
-const SUMS: [&str; 4] = ["events", "count", "value_count", "sum"];
+const SUMS: [&str; 5] = ["events", "count", "value_count", "value_weight", "sum"];
 
 /// The information about windows that a query needs.
 #[derive(Debug, Default)]

@@ -52,7 +52,7 @@ pub async fn ask(
         columns: need.keys.iter().cloned().collect(),
         only: need.only.clone(),
         parts: Parts {
-            values: has(&["value_count", "sum", "min", "max", "value"]),
+            values: has(&["value_count", "value_weight", "sum", "min", "max", "value"]),
             users: has(&["users"]),
             sessions: has(&["sessions"]),
             quantiles: has(&["value"]) && files.name != EVENTS,
@@ -150,6 +150,7 @@ impl<'a> Rows<'a> {
             "tm_values" => Arc::new(Int64Array::from_iter_values(
                 cells().map(|values| values.value_count as i64),
             )),
+            "value_weight" => self.numbers(Accumulator::value_weight),
             "sum" | "tm_sum" => self.numbers(|values| values.sum),
             "min" | "tm_min" => self.numbers(|values| values.min),
             "max" | "tm_max" => self.numbers(|values| values.max),

@@ -6,3 +6,4 @@ pub mod numbers;
 pub mod refused;
 pub mod session_zone;
 mod sides;
+pub mod texts;

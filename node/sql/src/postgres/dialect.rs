@@ -109,6 +109,16 @@ impl Dialect<'_> {
                 written(&format!("CAST({WALL_CLOCK}($1) AS {data_type})"), &[expr])
             }
             Expr::Cast { expr, data_type, .. } => casts::replacement(expr, data_type),
+            Expr::TypedString(typed) => match &typed.value.value {
+                Value::SingleQuotedString(given) => casts::of_time(given, &typed.data_type),
+                _ => None,
+            },
+            // With a text in place of a position, it is a regular expression.
+            Expr::Substring {
+                expr, substring_from: Some(pattern), substring_for: None, ..
+            } if literal(pattern).is_some_and(|text| text.trim().parse::<i64>().is_err()) => {
+                written("(regexp_match($1, $2))[1]", &[expr, pattern])
+            }
             Expr::BinaryOp { left, op, right } => operators::replacement(left, op, right),
             Expr::Like { negated, any, expr, pattern, escape_char: Some(escape) } => {
                 match (literal(pattern), literal(escape)) {
@@ -139,6 +149,9 @@ impl VisitorMut for Dialect<'_> {
     type Break = DataFusionError;
 
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<DataFusionError> {
+        if self.client.is_described {
+            parameters::stand_in_for_names(expr);
+        }
         // Grafana uses such a subquery to check whether a schema is in the search path.
         if let Expr::InSubquery { expr: of, subquery, negated } = expr
             && subquery.to_string().contains("'search_path'")
@@ -199,6 +212,18 @@ impl VisitorMut for Dialect<'_> {
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<DataFusionError> {
         if empty::is_nothing(query) {
             (query.order_by, query.limit_clause, query.fetch) = (None, None, None);
+        }
+        // SQLAlchemy and Hibernate write `LIMIT` as the standard does.
+        if let Some(fetch) = query.fetch.take_if(|fetch| !fetch.with_ties && !fetch.percent) {
+            let count = Some(fetch.quantity.unwrap_or_else(|| number(1)));
+            match &mut query.limit_clause {
+                Some(LimitClause::LimitOffset { limit, .. }) => *limit = count,
+                clause => {
+                    let limit_by = Vec::new();
+                    *clause =
+                        Some(LimitClause::LimitOffset { limit: count, offset: None, limit_by });
+                }
+            }
         }
         // Some drivers send all numbers as texts without a type.
         if let Some(LimitClause::LimitOffset { limit, offset, .. }) = &mut query.limit_clause {

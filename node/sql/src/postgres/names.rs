@@ -11,6 +11,8 @@ use datafusion::sql::sqlparser::ast::{
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 
+use super::expressions::written;
+
 /// Separates a column name from a suffix that makes it unique. Clients only see the name.
 pub const NUMBERED: char = '\u{1f}';
 
@@ -136,6 +138,9 @@ fn planned_name(expr: &Expr) -> String {
         let inner = match expr {
             Expr::Cast { expr, .. } | Expr::Nested(expr) => Some((**expr).clone()),
             Expr::TypedString(typed) => Some(Expr::Value(typed.value.clone())),
+            Expr::AtTimeZone { timestamp, time_zone } => {
+                written("timezone($1, $2)", &[time_zone, timestamp])
+            }
             Expr::CompoundIdentifier(names) => names.last().cloned().map(Expr::Identifier),
             _ => None,
         };

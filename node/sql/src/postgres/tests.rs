@@ -435,6 +435,12 @@ async fn parameters_have_types_and_values() {
             &[],
             &[1_009, 1_005],
         ),
+        (
+            "select time at time zone $1, date_trunc('day', time, $2), timezone($3, time) from \
+             events where properties->>$4 = '/' and properties #>> array[$5]::text[] = $6",
+            &[],
+            &[25; 6],
+        ),
         ("select 1", &[], &[]),
     ] {
         let frames = bench
@@ -476,6 +482,14 @@ async fn parameters_have_types_and_values() {
                    = $2 order by attnum limit $3 offset $3";
     let (_, rows) = bench.ask_as(untyped, asking).await.expect("answered");
     assert_eq!(rows, [[Some("page".to_owned())]]);
+    // Only a time with a zone heeds the offset.
+    let values = ["2026-10-25 00:30:00+02", "2026-10-25 +02"];
+    let values = values.map(|text| value(Some(text.as_bytes()), false)).into();
+    let asking = PgClient { types: vec![1_114, 1_184], values, ..client() };
+    assert_eq!(
+        bench.told_as("select $1, $2", asking).await,
+        "2026-10-25 00:30:00 2026-10-24 22:00:00+00"
+    );
     // Even where a statement is rewritten for DataFusion, no value is parsed as SQL.
     let odd = r"\' = '' or true --";
     let asking = PgClient {

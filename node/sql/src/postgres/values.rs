@@ -7,6 +7,7 @@ use tallymesh_protocol::sql::{PgClient, PgValue};
 
 use super::expressions::{array, cast, null, number, text, written};
 use super::types;
+use crate::functions::times::without_offset;
 
 /// PostgreSQL's epoch (2000-01-01) in Unix microseconds.
 pub const EPOCH_MICROS: i64 = 946_684_800_000_000;
@@ -90,31 +91,22 @@ fn texted(of: u32, value: &str) -> Option<Expr> {
                 cast(text(&value.to_string()), DataType::DoublePrecision)
             }
         }
-        0 => text(without_offset(value)),
-        types::DATE => cast(text(without_offset(value)), data_type(of)?),
-        types::TIMESTAMP | types::TIMESTAMPTZ => cast(text(value), data_type(of)?),
+        0 => text(date_and_offset(value).map_or(value, |(date, _)| date)),
+        types::DATE | types::TIMESTAMP => cast(text(without_offset(value)), data_type(of)?),
+        types::TIMESTAMPTZ => {
+            let midnight =
+                date_and_offset(value).map(|(date, offset)| format!("{date} 00:00:00{offset}"));
+            cast(text(midnight.as_deref().unwrap_or(value)), data_type(of)?)
+        }
         types::INTERVAL => written("INTERVAL $1", &[&text(value)])?,
         _ => text(value),
     })
 }
 
-/// JDBC sends a date with the offset of the session's time zone, such as `2026-12-20 +01`, and
-/// without a type.
-fn without_offset(value: &str) -> &str {
-    let are = |text: &str, allowed: &str| {
-        text.chars().all(|letter| letter.is_ascii_digit() || allowed.contains(letter))
-    };
-    match value.split_once(' ') {
-        Some((date, offset))
-            if date.len() == 10
-                && are(date, "-")
-                && offset.starts_with(['+', '-'])
-                && are(offset, "+-:") =>
-        {
-            date
-        }
-        _ => value,
-    }
+/// The parts of a date with an offset, such as `2026-12-20 +01`. JDBC sends dates so, mostly without
+/// a type.
+fn date_and_offset(value: &str) -> Option<(&str, &str)> {
+    value.split_once(' ').filter(|(date, _)| *date == without_offset(value))
 }
 
 fn binary(of: u32, bytes: &[u8]) -> Option<Expr> {

@@ -77,7 +77,7 @@ const OF_EVENTS: [ColumnSpec; 15] = [
     ),
 ];
 
-const OF_WINDOWS: [ColumnSpec; 16] = [
+const OF_WINDOWS: [ColumnSpec; 17] = [
     ("time", Source::Same("time"), "when the window begins"),
     ("metric", Source::Same("metric"), "name of an event or of a defined metric"),
     ("source", Source::Same("source"), "a dimension"),
@@ -86,6 +86,11 @@ const OF_WINDOWS: [ColumnSpec; 16] = [
     ("events", Source::Same("events"), "how many events there were"),
     ("count", Source::Either("count", "events"), "the same by their weights"),
     ("value_count", Source::Same("value_count"), "how many had a value"),
+    (
+        "value_weight",
+        Source::Either("value_weight", "value_count"),
+        "the same by their weights: the average is sum(sum) / sum(value_weight)",
+    ),
     ("sum", Source::Same("value_sum"), "of their values"),
     ("min", Source::Either("value_min", "value_sum"), "the least of their values"),
     ("max", Source::Either("value_max", "value_sum"), "the greatest of their values"),

@@ -2,6 +2,7 @@
 
 use datafusion::sql::sqlparser::ast::{DataType, Expr, TimezoneInfo};
 
+use crate::functions::times::without_offset;
 use crate::postgres::catalog::Relation;
 use crate::postgres::expressions::{
     arguments, array, cast, literal, null, null_text, number, text, written,
@@ -33,9 +34,27 @@ fn named_by(expr: &Expr) -> Option<&Expr> {
 pub fn is_to_wall_clock(expr: &Expr, to: &DataType) -> bool {
     matches!(to, DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone))
         && !matches!(expr, Expr::Value(_))
+        && literal(expr).is_none()
+}
+
+/// Replaces a cast of a text to a date or time that DataFusion would refuse, or read differently.
+pub fn of_time(given: &str, to: &DataType) -> Option<Expr> {
+    let is_epoch = given.eq_ignore_ascii_case("epoch");
+    let read = match to {
+        DataType::Date
+        | DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone) => {
+            if is_epoch { "1970-01-01" } else { without_offset(given) }
+        }
+        DataType::Timestamp(..) if is_epoch => "1970-01-01T00:00:00Z",
+        _ => return None,
+    };
+    (read != given).then(|| cast(text(read), to.clone()))
 }
 
 pub fn replacement(expr: &Expr, to: &DataType) -> Option<Expr> {
+    if let Some(time) = literal(expr).and_then(|given| of_time(given, to)) {
+        return Some(time);
+    }
     let named = to.to_string().to_lowercase().replace("pg_catalog.", "").replace('"', "");
     if let Some(of) = named.strip_suffix("[]") {
         // An array literal, such as `'{a,b}'::text[]`.

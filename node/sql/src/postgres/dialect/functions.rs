@@ -1,9 +1,11 @@
 //! Replaces functions that DataFusion lacks with a constant, or with an equivalent function.
 
-use datafusion::sql::sqlparser::ast::{Expr, Function, FunctionArguments};
+use datafusion::sql::sqlparser::ast::{DataType, Expr, Function, FunctionArguments};
 use tallymesh_protocol::sql::PgClient;
 
+use super::casts;
 use super::subqueries::gathered;
+use crate::functions::wall_clock::WALL_CLOCK;
 use crate::postgres::catalog::SYSTEM;
 use crate::postgres::expressions::{
     arguments, array, boolean, literal, null_text, number, text, written,
@@ -58,7 +60,11 @@ pub fn replacement(function: &Function, client: &PgClient) -> Option<Expr> {
         },
         ("mod", [_, _]) => written("($1 % $2)", &arguments)?,
         ("sign", [_]) => written("signum($1)", &arguments)?,
-        ("date", [_]) => written("CAST($1 AS DATE)", &arguments)?,
+        ("date", [time]) => literal(time)
+            .and_then(|given| casts::of_time(given, &DataType::Date))
+            .or_else(|| written("CAST($1 AS DATE)", &arguments))?,
+        ("localtimestamp", [] | [_]) if is_zoned => written(&format!("{WALL_CLOCK}(now())"), &[])?,
+        ("localtimestamp", [] | [_]) => written("CAST(now() AS TIMESTAMP)", &[])?,
         // These give times in UTC, which the session would then cut into the wrong days.
         ("date_trunc", [_, _, _]) if is_zoned => {
             written("CAST(date_trunc($1, $2, $3) AS TIMESTAMPTZ)", &arguments)?

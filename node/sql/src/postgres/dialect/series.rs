@@ -5,7 +5,7 @@ use datafusion::sql::sqlparser::ast::{
     TableAliasColumnDef,
 };
 
-pub use crate::functions::calendar::SERIES;
+pub use crate::functions::series::SERIES;
 use crate::postgres::expressions::{literal, written};
 
 /// Converts the step of a series from text to an interval, as in `generate_series(a, b, '1 day')`.

@@ -43,10 +43,11 @@ const KEYS: [&str; 10] = [
     "extract(hour from time)",
     "case when country_code = 'DE' then 'here' else source end",
 ];
-const SUMS: [&str; 14] = [
+const SUMS: [&str; 15] = [
     "sum(events)",
     "sum(count)",
     "sum(value_count)",
+    "sum(value_weight)",
     "sum(sum)",
     "min(min)",
     "max(max)",
@@ -303,6 +304,20 @@ async fn events_are_counted_as_files_have_them() {
     })
     .await;
     assert_eq!(same(by_event).await["rows"], json!([["buy", 1, 0]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollups_give_the_weighted_average() {
+    let Some(node) = node(|_| {}).await else { return };
+    let sent = json!([
+        {"event": "buy", "source": "web", "value": 10, "weight": 3},
+        {"event": "buy", "source": "web", "weight": 5},
+        {"event": "buy", "source": "app", "value": 2},
+    ]);
+    assert!(node.post_json("/v1/events", &sent).await.is_ok());
+    for got in both(&node, "select sum(sum) / sum(value_weight) from rollups_1m").await {
+        assert_eq!(got.body["rows"][0][0].as_f64(), Some(8.0), "{got:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
