@@ -55,6 +55,8 @@ const ENTRY: &str = r#"{"type":"record","name":"manifest_entry","fields":[
 {"name":"partition","field-id":102,"type":{"type":"record","name":"r102","fields":[{"name":"tm_month","type":["null","int"],"default":null,"field-id":2000}]}},
 {"name":"record_count","type":"long","field-id":103},
 {"name":"file_size_in_bytes","type":"long","field-id":104},
+{"name":"column_sizes","default":null,"field-id":108,"type":["null",{"type":"array","logicalType":"map","items":{"type":"record","name":"k117_v118","fields":[
+{"name":"key","type":"int","field-id":117},{"name":"value","type":"long","field-id":118}]}}]},
 {"name":"lower_bounds","default":null,"field-id":125,"type":["null",{"type":"array","logicalType":"map","items":{"type":"record","name":"k126_v127","fields":[
 {"name":"key","type":"int","field-id":126},{"name":"value","type":"bytes","field-id":127}]}}]},
 {"name":"upper_bounds","default":null,"field-id":128,"type":["null",{"type":"array","logicalType":"map","items":{"type":"record","name":"k129_v130","fields":[
@@ -299,6 +301,8 @@ impl Table {
             record.number(0).text(&file.path).text("PARQUET");
             record.some().number(file.month().into());
             record.number(file.rows as i64).number(file.bytes as i64);
+            // The sizes of columns are an empty map. If it is null, PyIceberg cannot list entries.
+            record.some().number(0);
             let bounds = [
                 file.from_ms.saturating_mul(1_000),
                 file.to_ms.saturating_mul(1_000).saturating_sub(1),

@@ -29,5 +29,7 @@ for country in minutes["country_code"].unique().to_pylist():
     rollups.append([country, *counts, *(quantile(rows, float(q)) for q in quantiles), *plain(rows)])
 # With a filter, PyIceberg skips files by the bounds and partitions that the manifests give.
 later = "event = 'page_view' AND time >= '2026-01-02T00:00:00+00:00'"
-page_views = catalog.load_table("default.events").scan(later).to_arrow()
+events = catalog.load_table("default.events")
+page_views = events.scan(later).to_arrow()
+assert len(events.inspect.entries()) == len(events.inspect.files()) > 0
 print(json.dumps({"rollups": rollups, "page_views": len(page_views)}))
