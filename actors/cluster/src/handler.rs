@@ -399,6 +399,7 @@ impl Cluster {
             exports: self.inner.services.exports(),
             store: self.store_report(),
             capacity: measured.nodes.get(&self.me()).copied(),
+            shard_bytes_max: self.inner.services.shard_bytes_max(),
         }
     }
 }

@@ -250,6 +250,9 @@ pub struct Heartbeat {
     /// `None` while the sender starts, and from older builds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<Capacity>,
+    /// See [`crate::services::NodeServices::say_shard_bytes_max`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard_bytes_max: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

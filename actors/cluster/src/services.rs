@@ -67,6 +67,7 @@ pub struct NodeServices {
     /// True while the disk is nearly full.
     read_only: AtomicBool,
     exports: Mutex<Option<Exports>>,
+    shard_bytes_max: Mutex<Option<u64>>,
 }
 
 impl NodeServices {
@@ -82,6 +83,7 @@ impl NodeServices {
             letter_store: Mutex::default(),
             read_only: AtomicBool::new(false),
             exports: Mutex::default(),
+            shard_bytes_max: Mutex::default(),
         })
     }
 
@@ -103,6 +105,16 @@ impl NodeServices {
     /// `None` while the node starts.
     pub fn exports(&self) -> Option<Exports> {
         *self.exports.lock()
+    }
+
+    /// Sets how many bytes of windows, and of raw events, each replica may keep out of files while
+    /// this node's disk is short. Only leaders move history; they learn of it from heartbeats.
+    pub fn say_shard_bytes_max(&self, bytes: Option<u64>) {
+        *self.shard_bytes_max.lock() = bytes;
+    }
+
+    pub(crate) fn shard_bytes_max(&self) -> Option<u64> {
+        *self.shard_bytes_max.lock()
     }
 
     /// Opens the mailbox for requests about tables. Once the receiver is dropped, such requests are

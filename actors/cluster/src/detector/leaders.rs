@@ -100,6 +100,11 @@ impl Leaders {
         Room { shards: shards.collect(), nodes: nodes.collect() }
     }
 
+    /// The [`Heartbeat::shard_bytes_max`] that this member has last reported.
+    pub fn shard_bytes_max_of(&self, member: u64) -> Option<u64> {
+        self.0.read().heartbeats.get(&member).and_then(|(heartbeat, _)| heartbeat.shard_bytes_max)
+    }
+
     /// What this member exports according to its last heartbeat, however old that is.
     pub fn exports_of(&self, member: u64) -> Option<Exports> {
         self.0.read().heartbeats.get(&member).and_then(|(heartbeat, _)| heartbeat.exports)

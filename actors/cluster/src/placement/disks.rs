@@ -58,6 +58,17 @@ impl Cluster {
         room
     }
 
+    /// The bytes of windows, and of raw events, that a shard may keep out of files for the sake of
+    /// its replicas on other nodes. `None` if none of their disks is short.
+    pub fn shard_bytes_max(&self, shard: ShardId) -> Option<u64> {
+        let state = self.state();
+        let replicas = &state.placement.get(usize::from(shard.0))?.replicas;
+        // What a node said before it died would otherwise hold for as long as it is a member.
+        let connected = self.connected();
+        let replicas = replicas.iter().filter(|member| connected.contains(member));
+        replicas.filter_map(|member| self.inner.leaders.shard_bytes_max_of(*member)).min()
+    }
+
     /// The nodes that are up, and their room. None counts as lost.
     pub(crate) fn availability(&self) -> NodeAvailability {
         let mut room = self.inner.leaders.room();

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::hash::ShardId;
+use tallymesh_protocol::history::HistoryFile;
 use tallymesh_storage::raw::NeededRaw;
 use tallymesh_storage::shard::backup::SnapshotContents;
 use tokio::task::spawn_blocking;
@@ -51,6 +52,8 @@ struct RawSnapshot {
     /// The id of the backup.
     id: String,
     log_time_ms: i64,
+    /// Whether no file of the store was missing when it was made.
+    is_whole: bool,
     manifest: Vec<Piece>,
     /// The pieces of its files of raw events, by name.
     files: BTreeMap<String, Vec<Piece>>,
@@ -140,7 +143,8 @@ impl Index {
                 self.files.entry(stored.map_or(beside, Known::Stored)).or_default().insert(pieces);
             }
             let (log_time_ms, manifest) = (saved.log_time_ms, saved.manifest);
-            let snapshot = RawSnapshot { id: id.clone(), log_time_ms, manifest, files };
+            let is_whole = saved.missing.is_empty();
+            let snapshot = RawSnapshot { id: id.clone(), log_time_ms, is_whole, manifest, files };
             self.snapshots.entry(shard).or_default().push(snapshot);
         }
     }
@@ -181,10 +185,30 @@ impl Index {
         if let Some(why) = failures.pop() {
             return Err(why);
         }
-        if let Wanted::Own(own) = file {
-            self.check_no_part(vault, shard, own).await?;
+        match file {
+            Wanted::Own(own) => self.check_no_part(vault, shard, own).await?,
+            // If a backup has the very file, that copy has turned out to be damaged.
+            Wanted::History(file) if !known.iter().any(|as_it| self.files.contains_key(as_it)) => {
+                self.check_no_earlier_form(shard, file)?;
+            }
+            Wanted::History(_) | Wanted::Rows(_) => {}
         }
         Ok(None)
+    }
+
+    /// Checks that no backup was made after all events of a file had arrived. It would have them in
+    /// other files: those from before they were moved, merged, or rewritten for a deletion.
+    fn check_no_earlier_form(&self, shard: ShardId, file: &HistoryFile) -> Result<(), String> {
+        let has_them = |of: &&RawSnapshot| {
+            of.is_whole && file.arrived_ms.is_some_and(|arrived_ms| of.log_time_ms >= arrived_ms)
+        };
+        self.snapshots.get(&shard).into_iter().flatten().find(has_them).map_or(Ok(()), |of| {
+            Err(format!(
+                "the backup {} has the events of {} in other files: restore that elsewhere to read \
+                 them",
+                of.id, file.name
+            ))
+        })
     }
 
     /// Checks that no backup has some events of a file. They cannot be put back without the others,

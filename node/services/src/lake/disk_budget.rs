@@ -153,7 +153,13 @@ impl DiskBudget {
     }
 
     /// The bytes of windows, and of raw events, that a shard may keep out of files. It is lowered
-    /// while the disk is too small for `lake.hot` and `lake.raw`.
+    /// while the disk of any of its replicas is too small for `lake.hot` and `lake.raw`.
+    pub fn bytes_max_of(&self, router: &ShardRouter, shard: ShardId) -> u64 {
+        let elsewhere = router.cluster().and_then(|cluster| cluster.shard_bytes_max(shard));
+        self.shard_bytes_max().min(elsewhere.unwrap_or(u64::MAX))
+    }
+
+    /// The same for this node's disk alone.
     pub fn shard_bytes_max(&self) -> u64 {
         self.shard_bytes_max.load(Ordering::Relaxed)
     }
@@ -257,6 +263,9 @@ impl DiskBudget {
         sees_store: impl Future<Output = bool>,
         now_ms: i64,
     ) {
+        let lowered =
+            Some(self.shard_bytes_max()).filter(|bytes| *bytes < self.configured_bytes_max);
+        router.services().say_shard_bytes_max(lowered);
         if pause::lasts(self.next_ms.load(Ordering::Relaxed), CHECK_EVERY_MS, now_ms) {
             return;
         }

@@ -485,6 +485,10 @@ impl Tables {
             *work = PublisherState::default();
             return Err(why.into());
         }
+        // The others sign the store within seconds of their start.
+        if let Some(why) = self.history.unshared(&self.router).await? {
+            return Err(PublishError { why, is_late: true });
+        }
         let led: BTreeSet<ShardId> = led(&self.router).into_iter().collect();
         let is_shared = self.is_shared();
         let absent = self

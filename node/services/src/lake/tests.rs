@@ -13,6 +13,7 @@ mod minority;
 mod no_metadata;
 pub(super) mod presence;
 mod repair;
+mod small_disk;
 mod sweeps;
 mod uploads;
 

@@ -167,7 +167,12 @@ pub(super) async fn check_no_copy(
         let copy =
             copy.map_err(|why| format!("another replica may have {}, but {why}", file.name))?;
         if copy.is_some_and(|bytes| is_whole(file, &bytes)) {
-            return Err(format!("another replica has {}: run `tallymesh lake repair`", file.name));
+            return Err(format!(
+                "another replica has {}: run `tallymesh lake repair`, or, if {} has a store of its \
+                 own, copy the files from there",
+                file.name,
+                cluster.name_of(member)
+            ));
         }
     }
     Ok(())

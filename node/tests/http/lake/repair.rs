@@ -296,6 +296,19 @@ async fn a_file_is_not_given_up_while_a_backup_has_some_of_its_events() {
     assert!(why.contains("only some events"), "{why}");
 }
 
+#[cfg(feature = "lake")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_not_given_up_while_a_backup_has_its_events_in_an_earlier_form() {
+    let (backups, mut node) =
+        (tempfile::tempdir().expect("a directory"), TestNode::start_with(roomy).await);
+    send(&node, 0, 600).await;
+    back_up(&node, json!({"url": backups.path()})).await;
+    let _store = move_to_store(&mut node).await;
+    lose(&mut node, "events").await;
+    let why = give_up_despite_backups(&node).await;
+    assert!(why.contains("in other files"), "{why}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn minutes_and_events_are_given_up_on_request_and_answers_say_so() {
     let Some(mut node) = sql::node(roomy).await else { return };

@@ -14,7 +14,7 @@ pub(super) const SHARD_BYTES_MIN: u64 = 256 << 10;
 /// gain little room, and slow down queries.
 const MOVABLE_SHARE_MIN: u64 = 4;
 /// Number of checks for which deletion waits for history to move. Events need a snapshot first,
-/// which may take five minutes, and other nodes move the shards that they lead.
+/// which may take five minutes.
 const MOVE_CHECKS_MAX: u64 = 8;
 
 impl DiskBudget {

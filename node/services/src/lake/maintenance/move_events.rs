@@ -118,7 +118,7 @@ impl History {
         if !router.knows_raw() || self.maintenance.is_paused(shard, Check::MoveEvents, now_ms) {
             return false;
         }
-        let bytes_max = self.shard_raw_bytes_max.min(self.disk_budget.shard_bytes_max());
+        let bytes_max = self.shard_raw_bytes_max.min(self.disk_budget.bytes_max_of(router, shard));
         let leaving = look(router, shard, move |state| state.leaving_raw(bytes_max)).await;
         let Some(leaving) = leaving.flatten() else {
             self.forget_failed_move(shard);

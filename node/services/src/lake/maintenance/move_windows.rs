@@ -52,7 +52,7 @@ impl History {
         shard: ShardId,
         now_ms: i64,
     ) -> bool {
-        let bytes_max = self.shard_bytes_max.min(self.disk_budget.shard_bytes_max());
+        let bytes_max = self.shard_bytes_max.min(self.disk_budget.bytes_max_of(router, shard));
         let has_moved = match look(router, shard, move |state| state.leaving(bytes_max)).await {
             Some(Some(leaving)) => self.write_windows(router, shard, leaving).await,
             Some(None) => self.offload_early(router, shard, bytes_max).await,

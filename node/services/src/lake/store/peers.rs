@@ -17,6 +17,7 @@ use tallymesh_cluster::Cluster;
 use tallymesh_cluster::services::store_access::StoreHealth;
 
 use super::client::Store;
+use crate::lake::History;
 
 /// Time for a peer that has started to sign, with two retries, in milliseconds.
 const SIGN_TIME_MAX_MS: i64 = 45_000;
@@ -138,6 +139,14 @@ impl StorePeers {
         Ok(is_found && !self.missing(store, cluster).await?.contains(&member))
     }
 
+    /// Whether there are other members, and none of them has been found in this store.
+    async fn is_alone(&self, store: &Store, router: &ShardRouter) -> Result<bool, String> {
+        let Some(cluster) = router.cluster().filter(|_| self.found.lock().is_empty()) else {
+            return Ok(false);
+        };
+        Ok(!self.missing(store, cluster).await?.is_empty() && self.found.lock().is_empty())
+    }
+
     /// Whether all other members have signed this store, the connected ones since their start.
     pub(super) async fn have_signed(
         &self,
@@ -182,6 +191,23 @@ impl StorePeers {
         let mut since = self.awaited_since_ms.lock();
         *since = awaited.iter().map(|of| (*of, *since.get(of).unwrap_or(&now_ms))).collect();
         awaited.iter().copied().find(|of| now_ms.saturating_sub(since[of]) >= SIGN_TIME_MAX_MS)
+    }
+}
+
+impl History {
+    /// Why the store may be one that only this node of a fleet uses. Nothing personal is written to
+    /// such a store: once `lake.url` is corrected, no deletion would reach it.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub(in crate::lake) async fn unshared(
+        &self,
+        router: &ShardRouter,
+    ) -> Result<Option<String>, String> {
+        let Some(store) = &self.store else { return Ok(None) };
+        let why = "no other node has written to this node's history store yet: all need the same \
+                   `lake.url`, and a directory has to be shared between them";
+        Ok(self.peers.is_alone(store, router).await?.then(|| why.to_owned()))
     }
 }
 

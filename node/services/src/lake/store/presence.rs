@@ -102,10 +102,14 @@ impl History {
         } else if let Some(why) = fence::exclusion(store, router).await? {
             (Verdict::Fenced, Some(why))
         } else if let Some(name) = self.presence.search(store, router).await? {
+            let elsewhere = match router.cluster().filter(|_| !store.is_bucket()) {
+                Some(_) => " (another node may have them, if this directory is not shared)",
+                None => "",
+            };
             let why = format!(
                 "the store lacks the files that were moved there, such as {name}; mount it, or set \
-                 lake.url to where they are; if they are lost for good, create the empty file {} \
-                 to continue without them",
+                 lake.url to where they are{elsewhere}; if they are lost for good, create the \
+                 empty file {} to continue without them",
                 store.location(ACCEPTED)
             );
             (Verdict::WrongStore, Some(why))

@@ -12,6 +12,15 @@ use super::*;
 use crate::lake::tests::presence::Mounted;
 use crate::lake::tests::{Node, file, until};
 
+/// Starts two nodes that have both signed their store.
+async fn sharing(store: &std::path::Path) -> Vec<Node> {
+    let nodes = Node::pair(store).await;
+    for node in &nodes {
+        node.check_store().await;
+    }
+    nodes
+}
+
 /// The publisher of the table of events on one node.
 struct Publisher {
     tables: Arc<Tables>,
@@ -99,7 +108,7 @@ fn updates_stay_frequent_when_their_work_grows_with_the_pause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_is_only_as_recent_as_its_oldest_part() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     nodes[0].send(0..16).await;
     let (mut first, mut slow) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
     let now_ms = nodes[0].now_ms();
@@ -119,7 +128,7 @@ async fn a_table_is_only_as_recent_as_its_oldest_part() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_serves_the_newest_version_of_a_table_or_none() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     nodes[0].send(0..16).await;
     let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
     let now_ms = nodes[0].now_ms();
@@ -152,7 +161,7 @@ async fn a_node_serves_the_newest_version_of_a_table_or_none() {
 async fn a_table_does_not_go_back_to_the_part_of_an_earlier_leader() {
     const PART: &str = "_tables/default/events/part-1";
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     let (mut other, now_ms) = (Publisher::on(&nodes[1]), nodes[0].now_ms());
     // Each update is by a new process, as after a change of leader.
     let combine = async || Publisher::on(&nodes[0]).update(now_ms + 2).await;
@@ -176,7 +185,7 @@ async fn a_table_does_not_go_back_to_the_part_of_an_earlier_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_part_reaches_the_other_node_as_changes() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     nodes[0].send(0..16).await;
     let (shard, now_ms) = (ShardId(1), nodes[0].now_ms());
     // One event of the shard is replaced by these files, which claim to have one each.
@@ -227,7 +236,7 @@ async fn the_copies_of_a_table_are_kept_while_its_updates_fail() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fleet_deletes_replaced_copies_although_updates_fail_now_and_then() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
     let now_ms = nodes[0].now_ms();
     for events in [16, 32] {
@@ -420,7 +429,7 @@ async fn a_table_that_keeps_failing_is_a_warning_and_is_tried_less_often() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_deletes_the_tables_that_it_had_before_the_store() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     for node in &nodes {
         let folders = ["default/events/data", "somebody/else"]
             .map(|name| storage::folder(node.dir.path()).join(name));
@@ -500,7 +509,7 @@ async fn a_table_that_fails_for_hours_is_withdrawn_until_it_is_updated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_withdraws_only_its_own_copies_and_no_table_that_others_still_publish() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     nodes[0].send(0..16).await;
     let (mut first, mut other) = (Publisher::on(&nodes[0]), Publisher::on(&nodes[1]));
     let now_ms = nodes[0].now_ms();
@@ -523,7 +532,7 @@ async fn a_node_withdraws_only_its_own_copies_and_no_table_that_others_still_pub
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_could_not_be_announced_is_announced_when_the_client_asks_again() {
     let store = tempfile::tempdir().expect("a directory");
-    let nodes = Node::pair(store.path()).await;
+    let nodes = sharing(store.path()).await;
     let Publisher { tables, name, .. } = Publisher::on(&nodes[0]);
     let asked =
         store.path().join(nodes[0].router.cluster_id()).join("_tables/default/events/asked");
@@ -533,5 +542,20 @@ async fn a_request_that_could_not_be_announced_is_announced_when_the_client_asks
     tables.ask(&name, nodes[0].now_ms() + RETRY_MS + 1);
     tables.exchange_requests().await;
     assert!(asked.is_file());
+    Node::stop_all(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_events_are_written_to_a_store_that_no_other_node_has_seen() {
+    let store = tempfile::tempdir().expect("a directory");
+    let nodes = Node::pair(store.path()).await;
+    nodes[0].send(0..16).await;
+    let (mut publisher, now_ms) = (Publisher::on(&nodes[1]), nodes[1].now_ms());
+    let failure = publisher.update(now_ms).await.failure.expect("a failure");
+    assert!(failure.contains("shared between them"), "{failure}");
+    assert!(publisher.stored_copies().await.is_empty());
+    nodes[0].check_store().await;
+    publisher.update(now_ms + 1).await;
+    assert!(!publisher.stored_copies().await.is_empty());
     Node::stop_all(&nodes).await;
 }

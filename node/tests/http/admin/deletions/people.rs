@@ -168,9 +168,8 @@ async fn somebody_is_forgotten_when_a_file_is_back_or_was_given_up() {
     .await;
     let now_ms = node.node().app().now_ms() / DAY_MS * DAY_MS;
     assert_eq!(send(&node, None, &orders(now_ms, 0..170, 0)).await, 170);
-    // A backup makes the shard write a snapshot; afterwards events are moved to files.
-    let order = json!({"url": away.path().join("backup").display().to_string()});
-    assert!(node.post_json("/v1/backups", &order).await.is_ok());
+    // Events are moved to files once a snapshot has them.
+    node.save().await;
     let until_stored = async |node: &TestNode, events: u64| {
         in_time("events in the store", async {
             while node.get("/v1/cluster").await.body["shards"][0]["tiers"]["cold"]["raw"]["events"]
