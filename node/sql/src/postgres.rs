@@ -142,7 +142,10 @@ pub fn plan(
     statement: Statement,
     client: &PgClient,
 ) -> Result<(LogicalPlan, Shape)> {
-    let make = |statement| Handle::current().block_on(state.statement_to_plan(statement));
+    let make = |statement| {
+        let plan = Handle::current().block_on(state.statement_to_plan(statement))?;
+        InSessionZone(client.time_zone.clone()).in_unions(plan)
+    };
     let (names, values) = (names::of(&statement), values::all(client)?);
     if !client.is_described {
         let plan =

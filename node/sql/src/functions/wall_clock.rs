@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, TimeUnit};
 use datafusion::common::Result;
 use datafusion::common::utils::take_function_args;
 use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ScalarFunctionArgs, ScalarUDFImpl, Signature, Volatility,
+    ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDFImpl, Signature, Volatility,
 };
 
 use crate::functions::times::local;
@@ -47,6 +47,13 @@ impl ScalarUDFImpl for WallClock {
         } else {
             of.clone()
         })
+    }
+
+    /// The rule that adds this function to a plan must not change which columns can be null.
+    fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
+        let [of] = take_function_args(WALL_CLOCK, args.arg_fields)?;
+        let made = self.return_type(std::slice::from_ref(of.data_type()))?;
+        Ok(Arc::new(Field::new(WALL_CLOCK, made, of.is_nullable())))
     }
 
     fn simplify(&self, args: Vec<Expr>, context: &SimplifyContext) -> Result<ExprSimplifyResult> {

@@ -174,6 +174,7 @@ impl VisitorMut for Dialect<'_> {
             }
             *expr = patterns::spelled_out(expr, &patterns);
         }
+        casts::drop_offsets(expr);
         match self.replaced(expr) {
             Ok(Some(other)) => *expr = other,
             Ok(None) => {

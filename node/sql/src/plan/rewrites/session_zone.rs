@@ -6,17 +6,16 @@ use std::sync::Arc;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TransformedResult, TreeNode};
-use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr::{Case, Cast};
 use datafusion::logical_expr::expr_rewriter::{FunctionRewrite, NamePreserver};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
-    BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, ScalarUDF, cast,
+    BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, Projection, ScalarUDF, Union, cast,
 };
 use datafusion::optimizer::AnalyzerRule;
 
 use super::sides::compared;
-use crate::functions::times::without_offset;
 use crate::functions::wall_clock::WallClock;
 
 /// Functions that return one of their arguments.
@@ -41,13 +40,10 @@ impl FunctionRewrite for InSessionZone {
         let type_of = |of: &Expr| of.get_type(schema).unwrap_or(DataType::Null);
         let is_time = |of: &Expr| matches!(type_of(of), DataType::Timestamp(_, Some(_)));
         let is_date = |of: &Expr| type_of(of) == DataType::Date32;
-        let is_local =
-            |of: &Expr| matches!(type_of(of), DataType::Date32 | DataType::Timestamp(_, None));
         let beside_a_time = |sides: &mut Vec<&mut Expr>| {
             let has_time = sides.iter().any(|side| is_time(side));
             sides.retain(|side| has_time && is_date(side));
         };
-        let mut is_changed = false;
         let mut locals: Vec<&mut Expr> = Vec::new();
         match &mut expr {
             Expr::BinaryExpr(BinaryExpr { left, op: Operator::Minus, right }) => {
@@ -58,13 +54,9 @@ impl FunctionRewrite for InSessionZone {
                 }
             }
             Expr::ScalarFunction(call) => {
-                let is_last_local = match (call.name(), &call.args[..]) {
-                    ("date_trunc", [_, date]) => is_date(date),
-                    ("date_bin", [_, time, origin]) => is_time(time) && !is_time(origin),
-                    _ => false,
-                };
-                if is_last_local {
-                    locals.extend(call.args.last_mut());
+                if let ("date_bin", [_, time, origin]) = (call.name(), &call.args[..]) {
+                    let is_local = is_time(time) && !is_time(origin);
+                    locals.extend(call.args.last_mut().filter(|_| is_local));
                 } else if CHOOSING.contains(&call.name()) {
                     locals.extend(&mut call.args);
                     beside_a_time(&mut locals);
@@ -77,33 +69,69 @@ impl FunctionRewrite for InSessionZone {
             }
             other => {
                 locals = compared(other);
-                if locals.iter().any(|side| is_local(side))
-                    && !locals.iter().any(|side| is_time(side))
-                {
-                    locals.iter_mut().for_each(|side| is_changed |= drop_offset(side));
-                }
                 beside_a_time(&mut locals);
             }
         }
-        is_changed |= !locals.is_empty();
+        let is_changed = !locals.is_empty();
         for local in locals {
-            let zoned = DataType::Timestamp(TimeUnit::Microsecond, Some(self.0.as_str().into()));
-            *local = cast(std::mem::take(local), zoned);
+            *local = self.zoned(std::mem::take(local));
         }
         Ok(Transformed::new_transformed(expr, is_changed))
     }
 }
 
-/// Removes the offset from a text that is read as a local time. Returns whether it had one.
-fn drop_offset(side: &mut Expr) -> bool {
-    let Expr::Literal(ScalarValue::Utf8(Some(text)), _) = side else { return false };
-    let (length, local) = (text.len(), without_offset(text).len());
-    text.truncate(local);
-    local < length
+impl InSessionZone {
+    fn zoned(&self, local: Expr) -> Expr {
+        cast(local, DataType::Timestamp(TimeUnit::Microsecond, Some(self.0.as_str().into())))
+    }
+
+    /// Gives the session's zone to the dates and local times that are in a union with times.
+    ///
+    /// # Errors
+    /// The plan is invalid.
+    pub fn in_unions(&self, plan: LogicalPlan) -> Result<LogicalPlan> {
+        let in_node = |node: LogicalPlan| {
+            let LogicalPlan::Union(Union { inputs, .. }) = &node else {
+                return Ok(Transformed::no(node));
+            };
+            let type_of = |input: &LogicalPlan, at: usize| {
+                input.schema().fields().get(at).map(|field| field.data_type().clone())
+            };
+            let needs_zone = |input: &LogicalPlan, at: usize| {
+                matches!(type_of(input, at), Some(DataType::Date32 | DataType::Timestamp(_, None)))
+                    && inputs.iter().any(|other| {
+                        matches!(type_of(other, at), Some(DataType::Timestamp(_, Some(_))))
+                    })
+            };
+            let changes = |input: &LogicalPlan| {
+                (0..input.schema().fields().len()).any(|at| needs_zone(input, at))
+            };
+            if !inputs.iter().any(|input| changes(input)) {
+                return Ok(Transformed::no(node));
+            }
+            let with_zones = |input: &Arc<LogicalPlan>| {
+                let columns =
+                    input.schema().columns().into_iter().enumerate().map(|(at, column)| {
+                        let (relation, name) = (column.relation.clone(), column.name.clone());
+                        match needs_zone(input, at) {
+                            true => {
+                                self.zoned(Expr::Column(column)).alias_qualified(relation, name)
+                            }
+                            false => Expr::Column(column),
+                        }
+                    });
+                let projection = Projection::try_new(columns.collect(), input.clone())?;
+                Ok(Arc::new(LogicalPlan::Projection(projection)))
+            };
+            let inputs = inputs.iter().map(with_zones).collect::<Result<_>>()?;
+            Ok(Transformed::yes(LogicalPlan::Union(Union::try_new_with_loose_types(inputs)?)))
+        };
+        plan.transform_up_with_subqueries(in_node).data()
+    }
 }
 
-/// Runs after types were brought together. Wherever a time has lost its zone for that, as in a union
-/// with dates or beside a subquery of them, it gets the session's wall clock instead of UTC's.
+/// Runs after types were brought together. Wherever a time has lost its zone for that, as in a join with
+/// dates or beside a subquery of them, it gets the session's wall clock instead of UTC's.
 impl AnalyzerRule for InSessionZone {
     fn name(&self) -> &'static str {
         "session_wall_clock"

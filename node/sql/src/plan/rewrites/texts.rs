@@ -14,7 +14,7 @@ use datafusion::logical_expr::expr::{Cast, TryCast};
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
 use datafusion::logical_expr::{
     BinaryExpr, ColumnarValue, Expr, ExprSchemable, Operator, ScalarFunctionArgs, ScalarUDF,
-    ScalarUDFImpl, Signature, Volatility,
+    ScalarUDFImpl, Signature, Volatility, lit,
 };
 
 /// The rule; see the module documentation.
@@ -54,13 +54,25 @@ impl FunctionRewrite for NumberAsText {
             }
             _ => Vec::new(),
         };
-        numbers.retain(|of| !is_chain(of) && is(of, DataType::is_floating));
+        numbers.retain(|of| !is_chain(of) && !has_decimals(of) && is(of, DataType::is_floating));
         let is_changed = !numbers.is_empty();
         let digits = ScalarUDF::from(Digits(Signature::any(1, Volatility::Immutable)));
         for number in numbers {
             *number = digits.call(vec![std::mem::take(number)]);
         }
         Ok(Transformed::new_transformed(expr, is_changed))
+    }
+}
+
+/// Whether PostgreSQL would have this as a `numeric` with decimals, which it prints: `1.0`, or
+/// `round(share, 1)`.
+fn has_decimals(number: &Expr) -> bool {
+    match number {
+        Expr::Literal(..) => true,
+        Expr::ScalarFunction(call) if call.name() == "round" => {
+            call.args.get(1).is_some_and(|places| *places != lit(0_i64))
+        }
+        _ => false,
     }
 }
 

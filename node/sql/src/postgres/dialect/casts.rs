@@ -1,6 +1,6 @@
 //! Casts to types that DataFusion lacks, such as `regclass`.
 
-use datafusion::sql::sqlparser::ast::{DataType, Expr, TimezoneInfo};
+use datafusion::sql::sqlparser::ast::{BinaryOperator, DataType, Expr, TimezoneInfo};
 
 use crate::functions::times::without_offset;
 use crate::postgres::catalog::Relation;
@@ -37,13 +37,51 @@ pub fn is_to_wall_clock(expr: &Expr, to: &DataType) -> bool {
         && literal(expr).is_none()
 }
 
+/// Cuts the offset off the texts that a cast to a date or local time is compared with. JDBC sends
+/// times as such texts.
+pub fn drop_offsets(comparison: &mut Expr) {
+    use BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+    let sides: Vec<&mut Expr> = match comparison {
+        Expr::BinaryOp { left, op: Eq | NotEq | Lt | LtEq | Gt | GtEq, right } => vec![left, right],
+        Expr::Between { expr, low, high, .. } => vec![expr, low, high],
+        _ => return,
+    };
+    if sides.iter().any(|side| is_local(side)) {
+        for side in sides {
+            if let Some(local) =
+                literal(side).map(without_offset).filter(|it| Some(*it) != literal(side))
+            {
+                *side = text(local);
+            }
+        }
+    }
+}
+
+fn is_local(time: &Expr) -> bool {
+    match time {
+        Expr::Nested(inner) => is_local(inner),
+        Expr::Cast { data_type, .. } => has_no_zone(data_type),
+        _ => false,
+    }
+}
+
+fn has_no_zone(of: &DataType) -> bool {
+    matches!(
+        of,
+        DataType::Date | DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)
+    )
+}
+
 /// Replaces a cast of a text to a date or time that DataFusion would refuse, or read differently.
 pub fn of_time(given: &str, to: &DataType) -> Option<Expr> {
     let is_epoch = given.eq_ignore_ascii_case("epoch");
     let read = match to {
-        DataType::Date
-        | DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone) => {
-            if is_epoch { "1970-01-01" } else { without_offset(given) }
+        to if has_no_zone(to) => {
+            if is_epoch {
+                "1970-01-01"
+            } else {
+                without_offset(given)
+            }
         }
         DataType::Timestamp(..) if is_epoch => "1970-01-01T00:00:00Z",
         _ => return None,
