@@ -15,6 +15,7 @@ mod quick;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod ties;
 mod why;
 
 use std::ops::Range;
@@ -24,7 +25,7 @@ use any::Matching;
 use entries::Entries;
 use ordered::Cells;
 use quick::Quick;
-pub use tally::{Counts, Series, tally};
+pub use tally::{Counts, Series, sliding, tally};
 pub use why::Why;
 
 pub const STEPS_MAX: usize = 20;
@@ -48,7 +49,8 @@ pub enum Touch {
     /// The event with which the person entered the funnel.
     #[default]
     Entry,
-    /// The person's first event that has a value for the grouping dimensions.
+    /// The person's first event that has a value for the grouping dimensions, up to the conversion
+    /// or the end of the window.
     First,
     /// The last event that has a value for the grouping dimensions, up to the last step reached.
     Last,
@@ -290,8 +292,8 @@ impl<'f> Walker<'f> {
     }
 
     fn walk_slowly(&mut self, rows: &[Row], entries: Range<i64>, settled_ms: i64) -> Option<Found> {
-        // An event can only count for one step of an attempt. If some events match two steps, the
-        // order of the rows decides.
+        // An event can only count for one step of an attempt. If some events match two steps, their
+        // times decide, without grace.
         let (funnel, is_repeated) = (self.funnel, self.is_repeated);
         let furthest = self.cells.find(funnel, rows, entries.clone(), is_repeated, true)?;
         self.cells.trace(rows.len(), furthest, &mut self.way);

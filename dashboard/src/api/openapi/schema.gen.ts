@@ -19589,7 +19589,7 @@ export interface operations {
                 to?: string;
                 /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
                 top?: number;
-                /** @description Which event determines a person's group: the first step (`entry`), the `first` event that has the dimension, or the `last` such event up to the end of the attempt. */
+                /** @description Which event determines a person's group: the first step (`entry`), the `first` event since the start of the range that has the dimension, or the `last` such event. Events after the attempt do not count. */
                 touch?: "entry" | "first" | "last";
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -19805,7 +19805,7 @@ export interface operations {
                 to?: string;
                 /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
                 top?: number;
-                /** @description Which event determines a person's group: the first step (`entry`), the `first` event that has the dimension, or the `last` such event up to the end of the attempt. */
+                /** @description Which event determines a person's group: the first step (`entry`), the `first` event since the start of the range that has the dimension, or the `last` such event. Events after the attempt do not count. */
                 touch?: "entry" | "first" | "last";
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -22509,13 +22509,13 @@ export interface operations {
                 partial?: "fail" | "allow";
                 /** @description Time range in which people enter: a range that ends now, such as `7d`, or a calendar period, such as `last_week`. Use either `range` or `from`. */
                 range?: string;
-                /** @description The starting event: an event name, `a|b`, or an event with filters, as in a funnel step. If omitted, paths start with any event. */
+                /** @description The starting event: an event name, `a|b`, or an event with filters, as in a funnel step. Retention needs it; paths start with any event if it is omitted. */
                 start?: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;
                 /** @description End of the time range, exclusive, in the same format as `from`. Defaults to now. */
                 to?: string;
-                /** @description Number of groups to return, ranked by the number of people who entered. The remaining groups are combined into one, marked with `rest`. */
+                /** @description Number of entries to return for each step. The others are combined into `__other__`. */
                 top?: number;
                 /** @description IANA time zone for dates, calendar periods and steps. */
                 tz?: string;
@@ -24776,7 +24776,7 @@ export interface operations {
                 range?: string;
                 /** @description The event that counts as a return. `*` means any event. */
                 return?: string;
-                /** @description The starting event: an event name, `a|b`, or an event with filters, as in a funnel step. If omitted, paths start with any event. */
+                /** @description The starting event: an event name, `a|b`, or an event with filters, as in a funnel step. Retention needs it; paths start with any event if it is omitted. */
                 start: string;
                 /** @description Maximum duration of the query, in milliseconds. The default is set by the node. */
                 timeout_ms?: number;

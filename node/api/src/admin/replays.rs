@@ -310,7 +310,7 @@ async fn keep(
     let query = MetricQuery::parse(&QueryParams::from_pairs(pairs)?)?;
     let set = app.router.definitions_of(&caller.tenant);
     let mut definition = metric_for(&query, &set)?;
-    app.queries.check_before_keeping(&caller, &query).await?;
+    app.queries.check_all_names(&caller, &query).await?;
     if let Some(name) = name {
         definition.name = name;
     }

@@ -10,17 +10,22 @@ use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::query::events::{EventsPage, EventsQuery};
 
 use super::QueryService;
+use super::property_names::is_likely_typo;
 use crate::request::caller::Caller;
 
 impl QueryService {
     /// Returns one page of the events that match a query.
     ///
     /// # Errors
-    /// Any problem with the query; 403 for a metric that the key does not name; 429 if the node is
+    /// Any problem with the query, such as a misspelt filter; 403 for a metric that the key does not name; 429 if the node is
     /// busy; 504 on timeout.
     pub async fn events(&self, caller: &Caller, query: EventsQuery) -> Result<EventsPage, Problem> {
         let _own_place = self.admit(caller)?;
         let started = self.shared.clock.monotonic();
+        // A person's events are polled while somebody waits for the first one.
+        let is_checked = query.number.cursor.is_none() && query.user.is_none();
+        let filtered =
+            (is_checked && !query.number.filters.is_empty()).then(|| query.number.clone());
         let query = EventsQuery { number: caller.narrowed(query.number)?, ..query };
         let prepared = query.prepare(
             caller.tenant.as_str(),
@@ -32,6 +37,12 @@ impl QueryService {
         let mut page = self
             .start(caller, question, timeout, |run| async move { run.events(&prepared).await })
             .await?;
+        if let Some(filtered) = filtered.filter(|_| page.data.is_empty())
+            && let Err(problem) = self.check_all_names(caller, &filtered).await
+            && is_likely_typo(&problem)
+        {
+            return Err(problem);
+        }
         let now = self.shared.clock.monotonic();
         let took = now.saturating_sub(started);
         page.receipt.took_ms = took.as_millis() as u64;

@@ -9,6 +9,7 @@
 mod by_person;
 mod links;
 mod merge_on_drop;
+mod names;
 mod people;
 
 use std::collections::BTreeSet;
@@ -20,12 +21,10 @@ use std::time::Duration;
 use moka::future::Cache;
 use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_journeys::{Blocks, Stop, ToJoin, person_of};
-use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::journeys::{
     ExplainQuery, Explained, FunnelAnswer, FunnelQuery, GatheredRows, JourneyReceipt,
-    PreparedFunnel, ShardRowsQuery, Step, StoredAnswers, WantedLinks, Who, found_of, hashes_of,
-    ids_of,
+    PreparedFunnel, ShardRowsQuery, StoredAnswers, WantedLinks, Who, found_of, hashes_of, ids_of,
 };
 use tallymesh_protocol::query::request::{MetricQuery, Partial};
 use tallymesh_protocol::tenant::Tenant;
@@ -139,7 +138,8 @@ impl QueryService {
             Arc::new(format!("/v1/funnel?{query}")) as Arc<dyn Display + Send + Sync>,
         );
         self.start(caller, question, timeout, |run| async move {
-            run.funnel(query, prepared, place).await
+            let (answer, typo) = run.funnel(query, prepared, place).await?;
+            typo.map_or(Ok(answer), Err)
         })
         .await
     }
@@ -194,7 +194,8 @@ impl QueryService {
 }
 
 impl Run {
-    /// Computes a funnel within a running query, for an alert rule.
+    /// Computes a funnel within a running query, for an alert rule. A property that is probably
+    /// misspelt is returned beside the answer, because a rule must still fire if nobody converts.
     ///
     /// # Errors
     /// As [`QueryService::funnel`].
@@ -202,7 +203,7 @@ impl Run {
         &self,
         query: FunnelQuery,
         now_ms: i64,
-    ) -> Result<FunnelAnswer, Problem> {
+    ) -> Result<(FunnelAnswer, Option<Problem>), Problem> {
         let query = query.narrowed(|number| self.caller().narrowed(number))?;
         let tenant = &self.caller().tenant;
         let prepared = query.prepare(
@@ -328,12 +329,13 @@ impl Run {
         .ok_or_else(late)
     }
 
+    /// Computes a funnel. Also returns the error for a property that is probably misspelt.
     async fn funnel(
         &self,
         query: Arc<FunnelQuery>,
         prepared: PreparedFunnel,
         place: OwnedSemaphorePermit,
-    ) -> Result<FunnelAnswer, Problem> {
+    ) -> Result<(FunnelAnswer, Option<Problem>), Problem> {
         let sampled = self.sampled(&prepared.asked).await;
         let asked = query.clone();
         let (mut gathered, _later) = self.gather(&prepared.asked, query.number.partial).await?;
@@ -342,6 +344,8 @@ impl Run {
         if let Some(typo) = checked.err().filter(|problem| problem.did_you_mean.is_some()) {
             return Err(typo);
         }
+        let (range, ungrouped) =
+            (prepared.range, names::without_values(&prepared.asked.groups, &gathered.all));
         let work = move |should_stop: Stop<'_>| {
             let _place = place;
             let people = gathered.all.people(&prepared.asked).one_of(query.sample());
@@ -350,35 +354,10 @@ impl Run {
             query.answer(&prepared, &people, &gathered.all, receipt, should_stop)
         };
         let answer = self.compute(work).await?;
-        // A step that nobody reached may have a misspelt event name.
-        self.check_steps("steps", &asked.unreached(&answer)).await?;
-        Ok(answer)
-    }
-
-    /// Checks that the event names in these steps are known. `field` is their parameter.
-    ///
-    /// # Errors
-    /// 404 for an event name that was never sent, with the most similar known one. Not while a
-    /// shard is unavailable.
-    async fn check_steps(&self, field: &str, steps: &[&Step]) -> Result<(), Problem> {
-        if steps.is_empty() {
-            return Ok(());
-        }
-        let router = &self.service().shared.router;
-        let Some(known) = router.all_event_names(&self.caller().tenant).await else {
-            return Ok(());
-        };
-        let definitions = router.definitions_of(&self.caller().tenant);
-        // Event names beyond the cardinality budget are counted as `__other__`.
-        let is_known = |name: &str| {
-            name == "*"
-                || definitions.get(name).is_some()
-                || known.iter().any(|known| known == name || known == OTHER)
-        };
-        match steps.iter().flat_map(|step| &step.events).find(|event| !is_known(&event.name)) {
-            None => Ok(()),
-            Some(event) => Err(self.unknown(&event.name).await.field(field)),
-        }
+        let unreached = asked.unreached(&answer);
+        self.check_steps("steps", &unreached).await?;
+        let typo = self.check_funnel_properties(&asked, &unreached, ungrouped, range).await.err();
+        Ok((answer, typo))
     }
 
     /// Gathers all events of some people. Raw events come first, because they have the ids as they
@@ -429,6 +408,9 @@ impl Run {
         place: OwnedSemaphorePermit,
     ) -> Result<Explained, Problem> {
         let place = Arc::new(place);
+        // As in the funnel, one of several events need not have been sent yet.
+        let steps = Vec::from_iter(query.funnel.steps.iter().filter(|it| it.events.len() == 1));
+        self.check_steps("steps", &steps).await?;
         let partial = query.funnel.number.partial;
         let (ids, mut order, named) = match &query.who {
             Who::Person(id) => {

@@ -57,12 +57,12 @@ impl QueryService {
         self.check(caller, query, |_| Vec::new()).await
     }
 
-    /// Checks all names in a query that is to be kept as a metric, without answering it.
+    /// Checks all names in a query without answering it, as before it is kept as a metric.
     ///
     /// # Errors
     /// 422 for a property that no event in or near the range has; otherwise as
     /// [`Self::check_typos`].
-    pub async fn check_before_keeping(
+    pub async fn check_all_names(
         &self,
         caller: &Caller,
         query: &MetricQuery,
@@ -129,6 +129,20 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    /// Checks all names in a query that stands for part of another one, which has found nothing.
+    ///
+    /// # Errors
+    /// 422 for [a likely typo](is_likely_typo).
+    pub(super) async fn check_part(&self, query: MetricQuery) -> Result<(), Problem> {
+        let service = self.service();
+        let Ok(prepared) = service.prepare(self.caller(), query, service.now_ms()) else {
+            return Ok(());
+        };
+        self.check_typos(&prepared).await?;
+        let checked = self.check_doubtful(&prepared, doubtful_names(&prepared, &[])).await;
+        checked.err().filter(is_likely_typo).map_or(Ok(()), Err)
     }
 
     /// Checks that the properties a query names exist, if its answer has only zeros or nulls for
@@ -237,6 +251,13 @@ impl Run {
         }
         Some(all)
     }
+}
+
+/// Whether a check has found a name that resembles another. Lists of events and queries about people
+/// refuse only those: an import that was taken back, or a step that nobody has reached yet, rightly
+/// gives nothing.
+pub(super) fn is_likely_typo(problem: &Problem) -> bool {
+    problem.code == ErrorCode::UnknownDimension && problem.did_you_mean.is_some()
 }
 
 fn is_short(name: &str) -> bool {

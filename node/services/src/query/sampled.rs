@@ -6,7 +6,7 @@ use futures::future::join_all;
 use tallymesh_actors::{Agreed, ShardRouter};
 use tallymesh_protocol::definition::DefinitionSet;
 use tallymesh_protocol::error::ErrorCode;
-use tallymesh_protocol::query::journeys::ShardRowsQuery;
+use tallymesh_protocol::query::journeys::{Others, ShardRowsQuery};
 use tallymesh_protocol::query::plan::kept_around;
 use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
 use tallymesh_protocol::query::request::{MetricQuery, MetricSelector, Partial, Period, TimeRange};
@@ -82,10 +82,12 @@ impl Weights<'_> {
         let until = Instant::now() + COUNTING_TIME_MAX.min(left / 4);
         let mut names: Vec<&str> = Vec::new();
         for name in sampling.events.keys().chain(sampling.people.keys()) {
-            let is_read = asked
-                .patterns
-                .iter()
-                .any(|pattern| pattern.names.as_ref().is_none_or(|names| names.contains(name)));
+            // Other events make paths, break strict funnels, and keep sessions going.
+            let is_read = asked.others != Others::None
+                || asked
+                    .patterns
+                    .iter()
+                    .any(|pattern| pattern.names.as_ref().is_none_or(|names| names.contains(name)));
             if is_read {
                 names.push(name);
             }

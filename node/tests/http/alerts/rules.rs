@@ -171,6 +171,34 @@ async fn time_before_a_definition_is_no_drop_and_a_replay_ends_the_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_funnel_counts_people_once_however_often_they_began() {
+    let node = node().await;
+    let now_ms = node.node().app().now_ms();
+    // 60 % convert at once, and everybody begins twice more.
+    let events = (0..100).flat_map(|user| {
+        let steps = [("begun", 240), ("begun", 360), ("begun", 480), ("done", 479)];
+        steps.into_iter().take(if user < 60 { 4 } else { 3 }).map(move |(event, ago)| {
+            let (user, at_ms) = (format!("u{user}"), now_ms - ago * MINUTE_MS);
+            json!({"event": event, "user_id": user, "timestamp": at_ms, "plan": "pro"})
+        })
+    });
+    assert!(node.post_json("/v1/events", &events.collect()).await.is_ok());
+    let incidents = async |funnel: &str, when: &str| {
+        let rule = json!({"query": {"funnel": funnel, "over": "12h"}, "when": when});
+        let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
+        tried.body["incidents"].as_array().unwrap_or_else(|| panic!("{tried:?}")).len()
+    };
+    assert_eq!(incidents("begun,done", "< 50%").await, 0);
+    assert_eq!(incidents("begun,done", "< 90%").await, 1);
+
+    // A property that looks misspelt gets a warning, but may also be one that a bug has dropped.
+    assert_eq!(incidents("begun,done{plna:pro}", "< 50%").await, 1);
+    let slip = json!({"query": {"funnel": "begun,done{plna:pro}"}, "when": "< 50%"});
+    let slip = save(&node, "slip", slip).await;
+    assert!(slip["warnings"].to_string().contains("plna"), "{slip}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_funnel_is_judged_by_people_whose_time_has_passed() {
     let (node, receiver) = (node().await, Receiver::new().await);
     assert!(

@@ -394,9 +394,15 @@ async fn a_property_that_resembles_a_dimension_is_no_typo() {
         ask("metric=call&range=yesterday&group_by=contry_code").await,
         ask("formula=call*2&range=1h&group_by=contry_code").await,
         keep("contry_code").await,
+        node.get("/v1/events?metric=call&filter=contry_code:DE").await,
     ] {
         let guess = slip.body["did_you_mean"].as_str();
         assert_eq!((slip.status, guess), (422, Some("country_code")), "{slip:?}");
+    }
+    let slip = node.get("/v1/events?filter=servise:api").await;
+    assert_eq!((slip.status, slip.body["did_you_mean"].as_str()), (422, Some("service")));
+    for nothing in ["filter=service:db", "filter=event_id:e1", "filter=coupon:x"] {
+        assert!(read(&node, nothing).await.is_empty());
     }
     let kept = keep("service").await;
     assert!(kept.is_ok(), "{kept:?}");

@@ -92,6 +92,8 @@ async fn answers_about_people_say_what_was_sampled_before_it_stopped() {
         ("query?metric=move&agg=people", 0.1),
         ("funnel?steps=move,buy", 0.1),
         ("sessions?gap=30m", 0.1),
+        ("paths?start=buy", 0.1),
+        ("funnel?steps=buy,buy&order=strict", 0.1),
         ("funnel?steps=buy,buy", 1.0),
     ] {
         let got = node.get(&format!("/v1/{path}&range=1h")).await;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::Funnel;
+use super::{Funnel, ties};
 use crate::Row;
 
 /// Marks a cell that no entry leads to.
@@ -16,9 +16,23 @@ const NONE: i64 = i64::MIN;
 struct Cell {
     entry_ms: i64,
     from: u32,
+    /// Set if the previous step has the same time: the index of the [`Run`] that leads here.
+    run: Option<u32>,
 }
 
-const NOWHERE: Cell = Cell { entry_ms: NONE, from: 0 };
+const NOWHERE: Cell = Cell { entry_ms: NONE, from: 0, run: None };
+
+/// Events of one millisecond that take several steps in a row.
+#[derive(Debug)]
+struct Run {
+    /// The first of these steps, and the cell that leads to it from an earlier time.
+    step: usize,
+    cell: Cell,
+    /// All rows of that millisecond.
+    tied: Range<usize>,
+    /// Where the rows of the steps are in [`Cells::rows_of_runs`].
+    rows: Range<usize>,
+}
 
 /// An event that the next step may follow.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +55,9 @@ pub(super) struct Cells {
     cells: Vec<Cell>,
     /// The events that the next step may follow, beginning with the latest entry.
     before: VecDeque<Before>,
+    runs: Vec<Run>,
+    rows_of_runs: Vec<u32>,
+    taken: Vec<u32>,
 }
 
 impl Cells {
@@ -55,11 +72,19 @@ impl Cells {
         self.cells.clear();
         self.cells.extend(rows.iter().map(|row| {
             let is_entry = row.has(0) && entries.contains(&row.time_ms);
-            Cell { entry_ms: if is_entry { row.time_ms } else { NONE }, from: 0 }
+            Cell { entry_ms: if is_entry { row.time_ms } else { NONE }, ..NOWHERE }
         }));
+        self.runs.clear();
+        self.rows_of_runs.clear();
+        if is_repeated {
+            self.follow_ties(funnel, rows, 0);
+        }
         let mut furthest = self.latest(0, rows.len())?;
         for step in 1..funnel.steps {
             self.step(funnel, rows, step, is_repeated, with_breaks && funnel.has_breaks());
+            if is_repeated {
+                self.follow_ties(funnel, rows, step);
+            }
             match self.latest(step, rows.len()) {
                 Some(next) => furthest = next,
                 None => break,
@@ -91,14 +116,14 @@ impl Cells {
         let begin = way * rows.len();
         let (mut next, mut seen, mut broken_ms) = (0, 0, NONE);
         self.before.clear();
-        for (at, row) in rows.iter().enumerate() {
+        for row in rows {
             if !row.has(step) {
                 self.cells.push(NOWHERE);
                 continue;
             }
             while next < rows.len()
                 && if is_repeated {
-                    next < at
+                    rows[next].time_ms < row.time_ms
                 } else {
                     rows[next].time_ms <= row.time_ms.saturating_add(funnel.grace_ms)
                 }
@@ -129,9 +154,40 @@ impl Cells {
                 .before
                 .front()
                 .filter(|before| row.time_ms.saturating_sub(before.entry_ms) <= funnel.window_ms);
-            self.cells.push(
-                best.map_or(NOWHERE, |before| Cell { entry_ms: before.entry_ms, from: before.row }),
-            );
+            self.cells.push(best.map_or(NOWHERE, |before| Cell {
+                entry_ms: before.entry_ms,
+                from: before.row,
+                run: None,
+            }));
+        }
+    }
+
+    /// Completes the cells of a step, which so far only follow events of earlier times. Notes the
+    /// runs that begin with this step, and continues those that began before.
+    fn follow_ties(&mut self, funnel: &Funnel, rows: &[Row], step: usize) {
+        let cells = &mut self.cells[step * rows.len()..];
+        let (earlier_runs, mut begin) = (self.runs.len(), 0);
+        for tied in rows.chunk_by(|a, b| a.time_ms == b.time_ms) {
+            let tied = begin..begin + tied.len();
+            begin = tied.end;
+            // Rows of the same time follow the same earlier row.
+            let reached = cells[tied.clone()].iter().find(|cell| cell.entry_ms != NONE);
+            let Some(&cell) = reached.filter(|_| tied.len() > 1) else { continue };
+            ties::take_steps(rows, tied.clone(), step..funnel.steps, &mut self.taken);
+            if self.taken.len() > 1 {
+                let first = self.rows_of_runs.len();
+                self.rows_of_runs.extend(&self.taken);
+                self.runs.push(Run { step, cell, tied, rows: first..self.rows_of_runs.len() });
+            }
+        }
+        // With equal entries the longest run wins, because each step is to be as late as possible.
+        for (number, run) in self.runs[..earlier_runs].iter().enumerate().rev() {
+            if let Some(row) = self.rows_of_runs[run.rows.clone()].get(step - run.step)
+                && cells[run.tied.clone()].iter().all(|cell| cell.entry_ms <= run.cell.entry_ms)
+            {
+                cells[run.tied.clone()].fill(NOWHERE);
+                cells[*row as usize] = Cell { run: Some(number as u32), ..run.cell };
+            }
         }
     }
 
@@ -139,9 +195,13 @@ impl Cells {
     pub fn trace(&self, rows: usize, furthest: Furthest, way: &mut Vec<u32>) {
         way.clear();
         let mut row = furthest.row;
-        for step in (0..furthest.reached).rev() {
+        while let Some(step) = (furthest.reached - way.len()).checked_sub(1) {
+            let cell = self.cells[step * rows + row as usize];
             way.push(row);
-            row = self.cells[step * rows + row as usize].from;
+            if let Some(run) = cell.run.map(|number| &self.runs[number as usize]) {
+                way.extend(self.rows_of_runs[run.rows.clone()][..step - run.step].iter().rev());
+            }
+            row = cell.from;
         }
         way.reverse();
     }

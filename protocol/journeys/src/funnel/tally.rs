@@ -4,7 +4,7 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::quick::InDoubt;
-use super::{Count, End, Found, Funnel, Touch, Walker};
+use super::{Count, End, Found, Funnel, STEPS_MAX, Touch, Walker};
 use crate::median::median;
 use crate::people::Events;
 use crate::{Packed, People, Row, Stop, Tally};
@@ -140,7 +140,7 @@ impl Tally for ByGroup<'_> {
         let over_before_ms = funnel.over_before_ms(rows);
         let mut late = None;
         walker.each(rows, &mut |found, way| {
-            let group = group_of(*touch, rows, way);
+            let group = group_of(*touch, funnel, rows, way);
             let counts = groups.entry(group).or_insert_with(|| Counts::new(funnel.steps));
             counts.add(found);
             if found.entry_ms < over_before_ms {
@@ -242,49 +242,11 @@ impl Tally for ByTime<'_, '_> {
 
     fn add(&mut self, rows: &[Row]) {
         let Self { series, walker, touch, all } = self;
-        if walker.funnel.count != Count::People {
-            // Each entry or visit is counted only in the time step in which it began.
-            return walker.each(rows, &mut |found, way| {
-                let line = series
-                    .lines
-                    .get(&group_of(*touch, rows, way))
-                    .copied()
-                    .unwrap_or(series.lines.len());
-                if let Some(step) =
-                    series.starts.partition_point(|start| *start <= found.entry_ms).checked_sub(1)
-                {
-                    all[line][step].add(found);
-                }
-            });
-        }
-        if walker.walk(rows).is_none() {
-            return;
-        }
-        walker.look_at(rows);
-        let (funnel, starts) = (walker.funnel, series.starts);
-        let mut from = rows.partition_point(|row| row.time_ms < funnel.entries.start);
-        while let Some(row) = rows.get(from).filter(|row| row.time_ms < funnel.entries.end) {
-            let step = starts.partition_point(|start| *start <= row.time_ms);
-            let begin_ms = row.time_ms;
-            let end_ms = starts.get(step).copied().unwrap_or(i64::MAX).min(funnel.entries.end);
-            // Rows that are earlier than any entry, or too late for all, do not matter.
-            let earliest =
-                rows.partition_point(|row| row.time_ms < begin_ms.saturating_sub(funnel.grace_ms));
-            let latest =
-                rows.partition_point(|row| row.time_ms <= end_ms.saturating_add(funnel.window_ms));
-            if step > 0
-                && let Some(found) = walker.walk_from(&rows[earliest..latest], begin_ms..end_ms)
-            {
-                let way: Vec<u32> = walker.way().iter().map(|row| row + earliest as u32).collect();
-                let line = series
-                    .lines
-                    .get(&group_of(*touch, rows, &way))
-                    .copied()
-                    .unwrap_or(series.lines.len());
-                all[line][step - 1].add(found);
-            }
-            from = rows.partition_point(|row| row.time_ms < end_ms).max(from + 1);
-        }
+        let funnel = walker.funnel;
+        by_time_step(walker, rows, series.starts, &mut |step, found, way| {
+            let line = series.lines.get(&group_of(*touch, funnel, rows, way));
+            all[line.copied().unwrap_or(series.lines.len())][step].add(found);
+        });
     }
 
     fn merge(&mut self, other: Self) {
@@ -296,13 +258,122 @@ impl Tally for ByTime<'_, '_> {
     }
 }
 
-fn group_of(touch: Touch, rows: &[Row], way: &[u32]) -> u32 {
+/// Passes each result of a person to `see` with its time step, in order of time.
+fn by_time_step(
+    walker: &mut Walker<'_>,
+    rows: &[Row],
+    starts: &[i64],
+    see: &mut dyn FnMut(usize, Found, &[u32]),
+) {
+    let funnel = walker.funnel;
+    if funnel.count != Count::People {
+        // Each entry or visit is counted only in the time step in which it began.
+        return walker.each(rows, &mut |found, way| {
+            let begun = starts.partition_point(|start| *start <= found.entry_ms);
+            if let Some(step) = begun.checked_sub(1) {
+                see(step, found, way);
+            }
+        });
+    }
+    if walker.walk(rows).is_none() {
+        return;
+    }
+    walker.look_at(rows);
+    let mut from = rows.partition_point(|row| row.time_ms < funnel.entries.start);
+    while let Some(row) = rows.get(from).filter(|row| row.time_ms < funnel.entries.end) {
+        let step = starts.partition_point(|start| *start <= row.time_ms);
+        let begin_ms = row.time_ms;
+        let end_ms = starts.get(step).copied().unwrap_or(i64::MAX).min(funnel.entries.end);
+        // Rows that are earlier than any entry, or too late for all, do not matter.
+        let earliest =
+            rows.partition_point(|row| row.time_ms < begin_ms.saturating_sub(funnel.grace_ms));
+        let latest =
+            rows.partition_point(|row| row.time_ms <= end_ms.saturating_add(funnel.window_ms));
+        if step > 0
+            && let Some(found) = walker.walk_from(&rows[earliest..latest], begin_ms..end_ms)
+        {
+            let way: Vec<u32> = walker.way().iter().map(|row| row + earliest as u32).collect();
+            see(step - 1, found, &way);
+        }
+        from = rows.partition_point(|row| row.time_ms < end_ms).max(from + 1);
+    }
+}
+
+struct Sliding<'s, 'f> {
+    walker: Walker<'f>,
+    starts: &'s [i64],
+    span: usize,
+    /// By time step and step of the funnel: how many more people count than one time step earlier.
+    changes: Vec<[i64; STEPS_MAX]>,
+}
+
+impl Tally for Sliding<'_, '_> {
+    fn wants(&self, fits: u32) -> bool {
+        self.walker.funnel.may_enter(fits)
+    }
+
+    fn add(&mut self, rows: &[Row]) {
+        let Self { walker, starts, span, changes } = self;
+        // For each step of the funnel, the time step before which this person counts already.
+        let mut counted_until = [0; STEPS_MAX];
+        by_time_step(walker, rows, starts, &mut |at, found, _| {
+            for (step, until) in counted_until[..found.reached].iter_mut().enumerate() {
+                changes[at.max(*until)][step] += 1;
+                *until = at + *span;
+                changes[*until][step] -= 1;
+            }
+        });
+    }
+
+    fn merge(&mut self, other: Self) {
+        let pairs = self.changes.iter_mut().flatten().zip(other.changes.iter().flatten());
+        pairs.for_each(|(own, theirs)| *own += theirs);
+    }
+}
+
+/// Counts for each time step the people who entered in it or in the `span - 1` time steps before,
+/// each once. Only [`Counts::people`] is filled. `None` if the query was cancelled.
+pub fn sliding(
+    people: &People,
+    funnel: &Funnel,
+    starts: &[i64],
+    span: usize,
+    should_stop: Stop<'_>,
+) -> Option<Vec<Counts>> {
+    let none = || {
+        let changes = vec![[0; STEPS_MAX]; starts.len() + span];
+        Sliding { walker: Walker::new(funnel), starts, span, changes }
+    };
+    let changes = people.count(none, should_stop)?.changes;
+    let mut counts = Counts::new(funnel.steps);
+    let next = |changes: &[i64; STEPS_MAX]| {
+        for (people, change) in counts.people.iter_mut().zip(changes) {
+            *people = people.saturating_add_signed(*change);
+        }
+        counts.clone()
+    };
+    Some(changes[..starts.len()].iter().map(next).collect())
+}
+
+fn group_of(touch: Touch, funnel: &Funnel, rows: &[Row], way: &[u32]) -> u32 {
     let said = |row: &&Row| row.context != 0;
-    let end = way.last().map_or(0, |row| *row as usize + 1);
+    let mut steps = way.iter().map(|row| &rows[*row as usize]);
     match touch {
-        Touch::Entry => way.first().map(|row| &rows[*row as usize]),
-        Touch::First => rows.iter().find(said),
-        Touch::Last => rows[..end].iter().rev().find(said),
+        Touch::Entry => steps.next(),
+        Touch::First => {
+            // People who dropped out get their whole window. Otherwise a group that is only named
+            // between the steps would consist of those who got on.
+            let end_ms = if way.len() == funnel.steps {
+                steps.map(|row| row.time_ms).max()
+            } else {
+                steps.next().map(|entry| entry.time_ms.saturating_add(funnel.window_ms))
+            };
+            rows.iter().find(said).filter(|row| Some(row.time_ms) <= end_ms)
+        }
+        Touch::Last => {
+            let end = way.last().map_or(0, |row| *row as usize + 1);
+            rows[..end].iter().rev().find(said)
+        }
     }
     .map_or(0, |row| row.context)
 }

@@ -77,6 +77,9 @@ fn the_table_of_cases() {
     assert_eq!(reached("A0", "AA", plain), (1, 0, End::Dropped), "one event is one step");
     assert_eq!(reached("A0 A0", "AA", plain), (2, 0, End::Converted), "two events of one moment");
     assert_eq!(reached("A0 A0", "AA", |funnel| funnel.grace_ms = 1_000), (2, 0, End::Converted));
+    assert_eq!(reached("A0 A5 B5", "ABA", plain), (3, 0, End::Converted), "B, then A");
+    assert_eq!(reached("A5 B5 A6", "ABA", plain), (3, 5, End::Converted), "A, then B");
+    assert_eq!(reached("A5 B5", "ABA", plain), (2, 5, End::Dropped), "but not both");
     assert_eq!(reached("A0 X1 A2 B3", "AB", without_x), (2, 2, End::Converted));
     assert_eq!(reached("A0 X1 B3", "AB", without_x), (1, 0, End::Excluded));
     assert_eq!(reached("A0 B2 X3", "AB", without_x), (2, 0, End::Converted), "it came later");
@@ -181,6 +184,37 @@ fn counts_add_up_by_step_group_and_time() {
         [vec![vec![1, 1], vec![1, 1], none()], vec![vec![1, 0], vec![1, 0], none()]]
     );
     assert!(tally(&people, &funnel, Touch::Entry, &|| true).is_none());
+}
+
+#[test]
+fn the_first_touch_is_not_after_the_attempt() {
+    // Only `Z` has a group. The window is 10 seconds.
+    let group = |text: &str| {
+        let mut rows = rows(text, &|letter| {
+            ['A', 'B'].iter().position(|of| *of == letter).map_or(0, |step| 1 << step)
+        });
+        rows.iter_mut().for_each(|row| row.context = u32::from(row.fits == 0));
+        let funnel =
+            Funnel { steps: 2, window_ms: 10_000, entries: 0..60_000, ..Funnel::default() };
+        let counted = tally(&of_all(&rows), &funnel, Touch::First, &|| false).expect("it went on");
+        counted.into_keys().sum::<u32>()
+    };
+    assert_eq!(["Z0 A1 B2", "A1 Z2 B3", "A1 B2 Z2", "A1 Z11"].map(group), [1; 4]);
+    assert_eq!(["A1 B2 Z3", "A1 Z12"].map(group), [0; 2]);
+}
+
+#[test]
+fn a_sliding_series_counts_each_person_once() {
+    let fits = |letter: char| if letter == 'A' { 1 } else { 2 };
+    let mut all = Vec::new();
+    for (person, text) in [(1, "A0 A20 A40 B41"), (2, "A0 B1 A60")] {
+        all.extend(rows(text, &fits).into_iter().map(|row| Row { person, ..row }));
+    }
+    let funnel = Funnel { steps: 2, window_ms: 10_000, entries: 0..120_000, ..Funnel::default() };
+    let starts = [0, 20_000, 40_000, 60_000, 80_000, 100_000];
+    let counted = sliding(&of_all(&all), &funnel, &starts, 3, &|| false).expect("it went on");
+    let people: Vec<_> = counted.into_iter().map(|counts| counts.people).collect();
+    assert_eq!(people, [[2, 1], [2, 1], [2, 2], [2, 1], [2, 1], [1, 0]]);
 }
 
 #[test]
@@ -314,7 +348,8 @@ fn it_is_said_why_somebody_went_no_further() {
 /// Generates cases with few distinct times and few kinds of events, so that there are ties, repeats
 /// and ways that nearly match.
 fn cases() -> impl Strategy<Value = (Funnel, Vec<Row>)> {
-    let rows = proptest::collection::vec((0..12i64, 0..6u32), 1..8);
+    let rows = prop_oneof![Just(3i64), Just(12)]
+        .prop_flat_map(|times| proptest::collection::vec((0..times, 0..6u32), 1..8));
     let funnel =
         (2..7usize, 0..14i64, proptest::option::of(0..8i64), 0..3i64, 0..4u8, 0..8i64, 0..24i64);
     // The steps that each kind of event matches; some kinds match two.
@@ -341,6 +376,7 @@ fn cases() -> impl Strategy<Value = (Funnel, Vec<Row>)> {
                     0..2 => 1 << step | 1 << (more % steps as u32),
                     2 => 1 << STEPS_MAX,
                     3 => 1 << (STEPS_MAX + 1),
+                    4..7 => 1 << step | 1 << (more % steps as u32) | 1 << (more - 4),
                     _ => 1 << step,
                 })
                 .map(|fits| fits & !(STEP_BITS & !((1 << steps) - 1)))

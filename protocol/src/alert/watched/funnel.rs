@@ -135,7 +135,8 @@ impl Followed {
         Grain::Minute.ceil(self.began(end_ms).to_ms + self.window_ms + SETTLED_MS)
     }
 
-    /// The query for users by the quarter hour in which they entered.
+    /// The query for all entry periods within a range. It has a point for each quarter hour, with
+    /// the users of the period that ends with it.
     ///
     /// # Errors
     /// 422 for a time outside of the calendar.
@@ -147,7 +148,7 @@ impl Followed {
         ];
         let pairs =
             self.pairs.iter().cloned().chain(time.map(|(name, text)| (name.to_owned(), text)));
-        FunnelQuery::parse(pairs.collect())
+        Ok(FunnelQuery::parse(pairs.collect())?.sliding((self.over.ms() / QUARTER_MS) as usize))
     }
 }
 

@@ -133,6 +133,19 @@ impl Who {
         }
     }
 
+    /// The attempt of a person to explain, and its rows. Where entries or sessions are counted, it
+    /// is the last one with the requested outcome, or else the last of those that led furthest.
+    fn attempt(&self, walker: &mut Walker<'_>, rows: &[Row]) -> Option<(Found, Vec<u32>)> {
+        let rank = |found: Found| if self.has(found) { usize::MAX } else { found.reached };
+        let mut best: Option<(Found, Vec<u32>)> = None;
+        walker.each(rows, &mut |found, way| {
+            if best.as_ref().is_none_or(|(best, _)| rank(found) >= rank(*best)) {
+                best = Some((found, way.to_vec()));
+            }
+        });
+        best
+    }
+
     /// Returns the requested people, most recent entrants first. `None` if the query was cancelled.
     pub fn among(
         &self,
@@ -172,8 +185,12 @@ impl Last<'_> {
 
 impl Tally for Last<'_> {
     fn add(&mut self, rows: &[Row]) {
-        if let Some(found) = self.walker.walk(rows).filter(|found| self.who.has(*found)) {
-            self.put((found.entry_ms, rows[0].person));
+        let mut entry_ms = None;
+        self.walker.each(rows, &mut |found, _| {
+            entry_ms = entry_ms.max(self.who.has(found).then_some(found.entry_ms));
+        });
+        if let Some(entry_ms) = entry_ms {
+            self.put((entry_ms, rows[0].person));
         }
     }
 
@@ -324,8 +341,8 @@ impl ExplainQuery {
                     .and_then(|group| group.first().cloned()?)
                     .unwrap_or_default()
             };
-            let found = walker.walk(rows);
-            let way: &[u32] = if found.is_some() { walker.way() } else { &[] };
+            let (found, way) = self.who.attempt(&mut walker, rows).unzip();
+            let way = way.as_deref().unwrap_or_default();
             let (state, why) = match found {
                 None => (PersonState::NeverEntered, self.never_entered(rows)),
                 Some(found) => {

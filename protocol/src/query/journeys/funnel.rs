@@ -80,6 +80,8 @@ pub struct FunnelQuery {
     exclude: Vec<(Step, Range<usize>)>,
     grace_ms: i64,
     touch: Touch,
+    /// See [`Self::sliding`].
+    span: Option<usize>,
     /// The query string.
     text: String,
 }
@@ -206,8 +208,15 @@ impl FunnelQuery {
             exclude,
             grace_ms: grace_ms.unwrap_or(GRACE_MS_DEFAULT),
             touch: touch.unwrap_or_default(),
+            span: None,
             text,
         })
+    }
+
+    /// Makes each point of the series count the people who entered in the last `span` time steps,
+    /// each once. For queries without groups.
+    pub(crate) fn sliding(self, span: usize) -> Self {
+        Self { span: Some(span), ..self }
     }
 
     /// Returns the sampling factor: one in this many people is read, and the counts are multiplied

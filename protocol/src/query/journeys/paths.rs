@@ -146,9 +146,11 @@ impl PathsQuery {
         Ok(Self { number: number(pairs)?, start, end, direction, by, depth, top, gap_ms, text })
     }
 
-    /// The events that the query names, in the order of their bits.
-    pub fn steps(&self) -> Vec<Step> {
-        std::iter::once(&self.start).chain(&self.end).cloned().collect()
+    /// The events that the query names, in the order of their bits, each with its parameter.
+    pub fn steps(&self) -> Vec<(&'static str, Step)> {
+        let first = if self.direction == Direction::Backward { "end" } else { "start" };
+        let end = self.end.iter().map(|end| ("end", end.clone()));
+        std::iter::once((first, self.start.clone())).chain(end).collect()
     }
 
     /// Prepares the query for the current time.
@@ -171,7 +173,8 @@ impl PathsQuery {
             patterns: self.start.patterns(START, definitions).chain(end).collect(),
             filters: self.number.filters.clone(),
             groups: vec![self.by.clone()],
-            others: Others::Saying,
+            // Events without the property are in no path, but they are no pause either.
+            others: Others::All,
             from_ms: range.from_ms.saturating_sub(before_ms),
             to_ms: range.to_ms.saturating_add(beyond_ms),
             ..ShardRowsQuery::default()

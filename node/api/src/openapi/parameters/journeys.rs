@@ -70,7 +70,8 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
         ),
         "touch" => (
             "Which event determines a person's group: the first step (`entry`), the `first` event \
-             that has the dimension, or the `last` such event up to the end of the attempt.",
+             since the start of the range that has the dimension, or the `last` such event. Events \
+             after the attempt do not count.",
             json!({"type": "string", "enum": ["entry", "first", "last"], "default": "entry"}),
         ),
         "group_by" => (
@@ -117,7 +118,7 @@ fn own(name: &str) -> Option<(&'static str, Value)> {
         ),
         "start" => (
             "The starting event: an event name, `a|b`, or an event with filters, as in a funnel \
-             step. If omitted, paths start with any event.",
+             step. Retention needs it; paths start with any event if it is omitted.",
             json!({"type": "string", "minLength": 1, "examples": ["signup_completed"]}),
         ),
         "end" => (
@@ -242,5 +243,15 @@ pub fn retention() -> Vec<Parameter> {
 }
 
 pub fn paths() -> Vec<Parameter> {
-    PATH_PARAMETERS.iter().map(|name| one(name, false)).collect()
+    let of = |name: &&str| match *name {
+        "top" => parameter(
+            ParameterIn::Query,
+            name,
+            "Number of entries to return for each step. The others are combined into `__other__`.",
+            false,
+            json!({"type": "integer", "minimum": 1, "maximum": 50, "default": 8}),
+        ),
+        name => one(name, false),
+    };
+    PATH_PARAMETERS.iter().map(of).collect()
 }

@@ -1,6 +1,6 @@
 //! Reads conversion rates for alert rules: for each minute, how many of the people who started
-//! within its time range completed the last step. All minutes are read in one query, grouped by the
-//! quarter hour in which people started.
+//! within its time range completed the last step. All minutes are read in one query. Somebody who
+//! started several times counts once, as in `/v1/funnel`.
 
 use tallymesh_protocol::alert::{Followed, Group, QUARTER_MS, Seen, Series};
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -9,15 +9,6 @@ use tallymesh_protocol::time::{MINUTE_MS, rfc3339};
 
 use super::{Found, Minutes};
 use crate::query::Run;
-
-/// Cumulative numbers: people who started, people who completed the last step, and quarter hours
-/// whose events have expired or were lost.
-#[derive(Clone, Copy, Default)]
-struct Total {
-    began: u64,
-    came: u64,
-    unknown: usize,
-}
 
 pub(super) async fn read(
     run: &Run,
@@ -38,8 +29,8 @@ pub(super) async fn read(
         warning: None,
         expired: None,
     };
-    let answer = match run.follow_steps(followed.query(all)?, now_ms).await {
-        Ok(answer) => answer,
+    let (answer, typo) = match run.follow_steps(followed.query(all)?, now_ms).await {
+        Ok(found) => found,
         // An unknown step may be misspelt, or merely new.
         Err(problem) if problem.code == ErrorCode::UnknownMetric => {
             return Ok(empty(Vec::new(), Some(problem)));
@@ -53,34 +44,25 @@ pub(super) async fn read(
     let lost = |from_ms, to_ms| {
         agreed.losses().within(std::iter::once(from_ms..to_ms + followed.window_ms))
     };
-    let mut totals = vec![Total::default()];
-    for (quarter, from_ms) in (all.from_ms..all.to_ms).step_by(QUARTER_MS as usize).enumerate() {
-        let before = totals.last().copied().unwrap_or_default();
-        let people = points.get(quarter).map(|point| point.people.as_slice()).unwrap_or_default();
+    // The number of quarter hours so far whose events have expired or were lost.
+    let mut unknown = vec![0];
+    for from_ms in (all.from_ms..all.to_ms).step_by(QUARTER_MS as usize) {
         let is_unknown =
             rfc3339(from_ms) < kept_since || lost(from_ms, from_ms + QUARTER_MS).is_some();
-        totals.push(Total {
-            began: before.began + people.first().copied().unwrap_or(0),
-            came: before.came + people.last().copied().unwrap_or(0),
-            unknown: before.unknown + usize::from(is_unknown),
-        });
+        unknown.push(unknown.last().copied().unwrap_or(0) + usize::from(is_unknown));
     }
-    let at = |ms: i64| {
-        totals.get(((ms - all.from_ms) / QUARTER_MS) as usize).copied().unwrap_or_default()
-    };
     let seen = |minute: usize| {
         let time = began(minute);
-        let (from, to) = (at(time.from_ms), at(time.to_ms));
-        let one = |people: u64| Seen {
-            value: Some(people as f64),
-            number: people as f64,
-            ..Seen::default()
-        };
-        if to.unknown > from.unknown {
-            [Seen::default(); 2]
-        } else {
-            [one(to.came - from.came), one(to.began - from.began)]
+        let [from, to] =
+            [time.from_ms, time.to_ms].map(|ms| ((ms - all.from_ms) / QUARTER_MS) as usize);
+        if unknown.get(to) > unknown.get(from) {
+            return [Seen::default(); 2];
         }
+        let people = points.get(to - 1).map(|point| point.people.as_slice()).unwrap_or_default();
+        [people.last(), people.first()].map(|people| {
+            let number = people.copied().unwrap_or(0) as f64;
+            Seen { value: Some(number), number, ..Seen::default() }
+        })
     };
     let last = began(minutes.count.saturating_sub(1));
     let why = if rfc3339(last.from_ms) < kept_since {
@@ -93,5 +75,5 @@ pub(super) async fn read(
     };
     let expired = why.map(|why| Problem::new(ErrorCode::GrainUnavailable, why));
     let series = Series { group: Group::new(), seen: (0..minutes.count).flat_map(seen).collect() };
-    Ok(Found { expired, ..empty(vec![series], None) })
+    Ok(Found { expired, ..empty(vec![series], typo) })
 }

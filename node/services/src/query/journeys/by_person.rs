@@ -13,7 +13,7 @@ use tallymesh_protocol::query::journeys::{
 use tallymesh_protocol::query::request::{MetricQuery, TimeRange};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{QueryKind, QueryService, Run, timeout_of};
+use super::{QueryKind, QueryService, Run, names, timeout_of};
 use crate::request::caller::Caller;
 
 /// The rows that a journey query reads, and the details needed to report on it.
@@ -22,7 +22,8 @@ struct JourneyRequest {
     number: MetricQuery,
     rows: ShardRowsQuery,
     range: TimeRange,
-    steps: Vec<Step>,
+    /// The events that it names, in the order of their bits, each with its parameter.
+    steps: Vec<(&'static str, Step)>,
 }
 
 impl QueryService {
@@ -70,8 +71,8 @@ impl QueryService {
             self.agreed().definitions_of(&caller.tenant),
             self.now_ms(),
         )?;
-        let (question, steps) =
-            (Arc::new(query.to_string()), vec![query.start.clone(), query.comes_back.clone()]);
+        let question = Arc::new(query.to_string());
+        let steps = vec![("start", query.start.clone()), ("return", query.comes_back.clone())];
         let asked = JourneyRequest {
             question,
             number: query.number.clone(),
@@ -148,17 +149,20 @@ impl Run {
     ) -> Result<T, Problem> {
         let sampled = self.sampled(&asked.rows).await;
         let (mut gathered, _later) = self.gather(&asked.rows, asked.number.partial).await?;
-        // A step that matches no event may have a misspelt name.
-        let fits = gathered.all.fits();
-        let doubtful: Vec<&Step> = asked
-            .steps
-            .iter()
-            .enumerate()
-            .filter(|(bit, _)| fits >> bit & 1 == 0)
-            .map(|(_, step)| step)
-            .collect();
-        self.check_steps("steps", &doubtful).await?;
-        let range = asked.range;
+        let (fits, range) = (gathered.all.fits(), asked.range);
+        for (bit, (field, step)) in asked.steps.iter().enumerate() {
+            if fits >> bit & 1 == 0 {
+                self.check_steps(field, &[step]).await?;
+                self.check_step_filters(field, step, range).await?;
+            }
+        }
+        let filters = if fits == 0 { &asked.number.filters[..] } else { &[] };
+        self.check_properties("*", filters, Vec::new(), range).await?;
+        // Paths have their group in another parameter.
+        let field = if asked.number.group_by.is_empty() { "by" } else { "group_by" };
+        let ungrouped = names::without_values(&asked.rows.groups, &gathered.all);
+        let checked = self.check_properties("*", &[], ungrouped, range).await;
+        checked.map_err(|problem| problem.field(field))?;
         let work = move |should_stop: Stop<'_>| {
             let _place = place;
             let people = gathered.all.people(&asked.rows);

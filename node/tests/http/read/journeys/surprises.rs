@@ -68,6 +68,61 @@ async fn explanations_and_names_of_steps_say_only_what_is_known() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn misspelt_properties_are_refused_and_unused_values_are_not() {
+    let ada = json!({"user_id": "ada", "plan": "pro"});
+    let story = Story::of(&[("a", 0, ada.clone()), ("b", 2, ada)]).await;
+    for (slip, field) in [
+        ("funnel?steps=a,b{plna:pro}", "steps"),
+        ("funnel?steps=b{plan:pro},a{plna:pro}&order=any", "steps"),
+        ("funnel?steps=a,b&filter=plna:pro", "filter"),
+        ("funnel?steps=a,b&group_by=plna", "group_by"),
+        ("sessions?filter=plna:pro", "filter"),
+        ("sessions?group_by=plna", "group_by"),
+        ("retention?start=a&return=b{plna:pro}", "return"),
+        ("paths?by=plna", "by"),
+        ("paths?end=b{plna:pro}", "end"),
+    ] {
+        let problem = story.ask(slip).await;
+        let said = json!([problem["status"], problem["field"], problem["did_you_mean"]]);
+        assert_eq!(said, json!([422, field, "plan"]), "{slip}: {problem}");
+    }
+    assert_eq!(story.ask("funnel/explain?steps=a,c&user=ada").await["status"], 404);
+    for (funnel, expected) in [
+        ("a,b{plan:free}", [1, 0]),
+        ("a,b{coupon:x}", [1, 0]),
+        ("a,b&group_by=referrer", [1, 1]),
+        ("a,b&filter=plan:free", [0, 0]),
+        ("a,b&group_by=country_code", [1, 1]),
+    ] {
+        assert_eq!(people(&story.ask(&format!("funnel?steps={funnel}")).await), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_without_the_property_are_no_pause_in_a_path() {
+    let story = Story::of(&[
+        ("view", 0, json!({"user_id": "ada", "page": "/a"})),
+        ("click", 20, json!({"user_id": "ada"})),
+        ("view", 40, json!({"user_id": "ada", "page": "/b"})),
+    ])
+    .await;
+    let paths = story.ask("paths?start=view&by=page").await;
+    assert_eq!(paths["columns"][1][0]["name"], "/b", "{paths}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_entry_that_led_nowhere_is_explained_although_its_person_converted_later() {
+    let ada = json!({"user_id": "ada"});
+    let story = Story::of(&[("a", 0, ada.clone()), ("a", 200, ada.clone()), ("b", 201, ada)]).await;
+    for count in ["count=entries&window=1h", "count=sessions"] {
+        let missing = story.ask(&format!("funnel/explain?steps=a,b&at=2&{count}")).await;
+        assert_eq!(missing["data"][0]["reached"], 1, "{missing}");
+        let ada = story.ask(&format!("funnel/explain?steps=a,b&user=ada&{count}")).await;
+        assert_eq!(ada["data"][0]["reached"], 2, "{ada}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_filter_chooses_sessions_and_does_not_cut_them() {
     let ada = |page: &str, id: &str| json!({"user_id": "ada", "session_id": id, "page": page});
     let story = Story::of(&[

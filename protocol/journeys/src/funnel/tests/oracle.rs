@@ -31,11 +31,10 @@ fn may_follow(
     let has_doubles =
         rows.iter().any(|row| (0..funnel.steps).filter(|step| fits(row, *step)).count() > 1);
     let (from, to) = (rows[last].time_ms, rows[next].time_ms);
-    let in_order = if has_doubles { last < next } else { from <= to + funnel.grace_ms };
+    let in_order = from <= to + if has_doubles { 0 } else { funnel.grace_ms };
     let in_time = to - entry_ms <= funnel.window_ms
         && funnel.step_windows_ms.get(step - 1).is_none_or(|window| to - from <= *window);
     fits(&rows[next], step)
-        && last != next
         && in_order
         && in_time
         && !(with_breaks && is_broken(funnel, rows, step - 1, from, to))
@@ -50,8 +49,10 @@ pub fn is_way(funnel: &Funnel, rows: &[Row], way: &[usize]) -> bool {
             && way.iter().all(is_in_time)
             && steps_for(funnel.steps, rows, way, 0);
     }
-    let follows =
-        |step: usize| may_follow(funnel, rows, step, entry_ms, way[step - 1], way[step], true);
+    let follows = |step: usize| {
+        !way[..step].contains(&way[step])
+            && may_follow(funnel, rows, step, entry_ms, way[step - 1], way[step], true)
+    };
     fits(&rows[way[0]], 0) && funnel.entries.contains(&entry_ms) && (1..way.len()).all(follows)
 }
 
@@ -76,7 +77,8 @@ fn all_ways(funnel: &Funnel, rows: &[Row], with_breaks: bool) -> Vec<Vec<usize>>
         if way.len() < funnel.steps {
             let (entry_ms, last) = (rows[way[0]].time_ms, way[way.len() - 1]);
             let next = (0..rows.len()).filter(|next| {
-                may_follow(funnel, rows, way.len(), entry_ms, last, *next, with_breaks)
+                !way.contains(next)
+                    && may_follow(funnel, rows, way.len(), entry_ms, last, *next, with_breaks)
             });
             ways.extend(next.map(|next| [&way[..], &[next]].concat()));
         }

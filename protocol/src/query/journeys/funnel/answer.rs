@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
-use tallymesh_journeys::funnel::{Counts, Order, Series, tally};
+use tallymesh_journeys::funnel::{Counts, Order, Series, sliding, tally};
 use tallymesh_journeys::{People, Stop};
 use utoipa::ToSchema;
 
@@ -121,6 +121,8 @@ impl FunnelQuery {
             counted.iter().enumerate().map(|(line, (group, _))| (*group, line)).collect();
         let series = if starts.is_empty() {
             Vec::new()
+        } else if let Some(span) = self.span {
+            vec![sliding(people, funnel, starts, span, should_stop)?]
         } else {
             Series { starts, lines: &lines }.tally(people, funnel, *touch, should_stop)?
         };
