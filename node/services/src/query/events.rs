@@ -17,8 +17,8 @@ impl QueryService {
     /// Returns one page of the events that match a query.
     ///
     /// # Errors
-    /// Any problem with the query, such as a misspelt filter; 403 for a metric that the key does not name; 429 if the node is
-    /// busy; 504 on timeout.
+    /// Any problem with the query, such as a misspelt filter; 403 for a metric that the key does not
+    /// name; 429 if the node is busy; 504 on timeout.
     pub async fn events(&self, caller: &Caller, query: EventsQuery) -> Result<EventsPage, Problem> {
         let _own_place = self.admit(caller)?;
         let started = self.shared.clock.monotonic();

@@ -130,8 +130,8 @@ impl InSessionZone {
     }
 }
 
-/// Runs after types were brought together. Wherever a time has lost its zone for that, as in a join with
-/// dates or beside a subquery of them, it gets the session's wall clock instead of UTC's.
+/// Runs after types were brought together. Wherever a time has lost its zone for that, as in a
+/// join with dates or beside a subquery of them, it gets the session's wall clock instead of UTC's.
 impl AnalyzerRule for InSessionZone {
     fn name(&self) -> &'static str {
         "session_wall_clock"
