@@ -407,6 +407,8 @@ impl RawStore {
     }
 
     fn whole_after(&self, own_gone_ms: Option<i64>) -> Option<i64> {
+        // A shard that has never stored an event has lost none.
+        let own_gone_ms = own_gone_ms.filter(|_| self.next > 0);
         let gone_ms =
             self.gone_ms.max(own_gone_ms).filter(|gone_ms| self.began_ms < Some(*gone_ms));
         let dated_ms = gone_ms.map(|gone_ms| self.ahead.dated_before_ms(gone_ms));

@@ -9,6 +9,7 @@ pub mod begin;
 pub mod days;
 pub mod deletion;
 pub mod earlier;
+mod expired;
 mod files;
 pub mod forgotten;
 mod holders;

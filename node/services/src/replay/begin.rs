@@ -6,13 +6,11 @@ use std::collections::BTreeSet;
 use tallymesh_actors::ShardRouter;
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::{ErrorCode, Problem};
-use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
-use tallymesh_protocol::query::request::{MetricQuery, Partial, QueryParams};
+use tallymesh_protocol::query::request::{MetricQuery, QueryParams};
 use tallymesh_protocol::replay::Days;
-use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
-use super::days::{ANSWER_TIME_MAX, DaySurvey, survey};
+use super::days::{DaySurvey, first_day_ms, survey};
 use super::order::{self, Order};
 use super::uncounted;
 use crate::node::ids::IdGenerator;
@@ -20,39 +18,6 @@ use crate::request::caller::Caller;
 
 pub fn bad(field: &str, detail: impl Into<String>) -> Problem {
     Problem::new(ErrorCode::BadParameter, detail).field(field)
-}
-
-/// The first of these days on which a tenant may have raw events, or else today, as its start in
-/// UTC milliseconds.
-async fn first_day_ms(router: &ShardRouter, tenant: &Tenant, days: Days) -> Result<i64, Problem> {
-    let now_ms = router.clock().wall_ms();
-    let here_ms = router.local().oldest_raw_event_ms(tenant.as_str()).unwrap_or(now_ms);
-    let (mut from_ms, mut to_ms) =
-        (days.from_ms, Grain::Day.floor(here_ms.clamp(days.from_ms, now_ms)));
-    // Shards without a replica on this node may have older events. Mostly they do not, so the
-    // binary search begins with that question.
-    let mut before_ms = to_ms;
-    while router.cluster().is_some() && from_ms < to_ms {
-        let older = ShardEventsQuery {
-            tenant: tenant.as_str().to_owned(),
-            names: None,
-            filters: Vec::new(),
-            user: None,
-            search: None,
-            from_ms,
-            before: Place { time_ms: before_ms, shard: 0, number: 0 },
-            limit: 1,
-        };
-        let mut may_have = false;
-        for (_, found) in router.find_events(&older, ANSWER_TIME_MAX, Partial::Fail).await {
-            let found = found?;
-            may_have |= !found.events.is_empty() || found.rest.is_some();
-        }
-        (from_ms, to_ms) =
-            if may_have { (from_ms, before_ms - DAY_MS) } else { (before_ms, to_ms) };
-        before_ms = Grain::Day.ceil(from_ms.midpoint(to_ms));
-    }
-    Ok(to_ms)
 }
 
 /// The whole days that overlap the range from `from` to `to`.

@@ -6,6 +6,7 @@
 //! windows may then be all that is left of a day, so they are looked at too.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::limits::ANSWER_CELLS_MAX;
 use tallymesh_protocol::query::ad_hoc::AdHocQuery;
+use tallymesh_protocol::query::events::{Place, ShardEventsQuery};
 use tallymesh_protocol::query::request::{
     DimensionFilter, DimensionRef, MetricSelector, Partial, ScanPlan, ShardQuery, Slice,
 };
@@ -175,6 +177,52 @@ async fn is_kept_since(
         .map(|kept| !kept.is_cut)
 }
 
+/// A search for the latest raw event in a range of time, with one of some names or with any.
+pub(super) fn latest_event(
+    tenant: &Tenant,
+    names: Option<BTreeSet<String>>,
+    within: Range<i64>,
+) -> ShardEventsQuery {
+    ShardEventsQuery {
+        tenant: tenant.as_str().to_owned(),
+        names,
+        filters: Vec::new(),
+        user: None,
+        search: None,
+        from_ms: within.start,
+        before: Place { time_ms: within.end, shard: 0, number: 0 },
+        limit: 1,
+    }
+}
+
+/// The first of these days on which a tenant may have raw events, or else today, as its start in
+/// UTC milliseconds.
+pub(super) async fn first_day_ms(
+    router: &ShardRouter,
+    tenant: &Tenant,
+    days: Days,
+) -> Result<i64, Problem> {
+    let now_ms = router.clock().wall_ms();
+    let here_ms = router.local().oldest_raw_event_ms(tenant.as_str()).unwrap_or(now_ms);
+    let (mut from_ms, mut to_ms) =
+        (days.from_ms, Grain::Day.floor(here_ms.clamp(days.from_ms, now_ms)));
+    // Shards without a replica on this node may have older events. Mostly they do not, so the
+    // binary search begins with that question.
+    let mut before_ms = to_ms;
+    while router.cluster().is_some() && from_ms < to_ms {
+        let older = latest_event(tenant, None, from_ms..before_ms);
+        let mut may_have = false;
+        for (_, found) in router.find_events(&older, ANSWER_TIME_MAX, Partial::Fail).await {
+            let found = found?;
+            may_have |= !found.events.is_empty() || found.rest.is_some();
+        }
+        (from_ms, to_ms) =
+            if may_have { (from_ms, before_ms - DAY_MS) } else { (before_ms, to_ms) };
+        before_ms = Grain::Day.ceil(from_ms.midpoint(to_ms));
+    }
+    Ok(to_ms)
+}
+
 /// The most events that one of these defined metrics has counted on each day.
 async fn most_in(
     router: &ShardRouter,
@@ -247,7 +295,7 @@ pub(super) async fn has_earlier_counts(
 }
 
 /// The time before which the counts under one of these names may have expired, UTC milliseconds.
-fn counted_since_ms(
+pub(super) fn counted_since_ms(
     router: &ShardRouter,
     tenant: &Tenant,
     names: &BTreeSet<String>,

@@ -1,6 +1,7 @@
 //! Finds out which times a new metric has not counted ([`tallymesh_cluster::meta::metrics::uncounted`]):
-//! those in which it has fewer events than were counted under their names. For a metric with a
-//! filter, that may include times in which no event matched.
+//! those in which it has fewer events than were counted under their names, and those whose
+//! counts have expired. For a metric with a filter, that may include times in which no event
+//! matched.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tallymesh_actors::ShardRouter;
-use tallymesh_cluster::meta::metrics::uncounted::{Narrowing, Times, common};
+use tallymesh_cluster::meta::metrics::uncounted::{Narrowing, Times, common, joined};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::error::Problem;
@@ -18,6 +19,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{DAY_MS, Grain};
 
 use super::days::{ANSWER_TIME_MAX, ahead_ms, counted_in, shard_query};
+use super::expired::Expired;
 use super::{earlier, order};
 
 /// Maximum number of steps in one query.
@@ -135,6 +137,8 @@ impl Survey<'_> {
                 }
             }
         }
+        let expired = Expired::of(self.router, self.tenant, self.definition).await?;
+        let days = joined(days, expired.with_events);
         let from_ms = match self.router.cluster() {
             Some(_) => Grain::Minute.ceil(now_ms + SPREAD_MS),
             None => Grain::Minute.floor(now_ms),

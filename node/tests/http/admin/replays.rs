@@ -543,6 +543,40 @@ async fn receipts_name_the_days_that_a_metric_has_not_counted_until_they_are_rep
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn days_whose_counts_expired_are_uncounted_unless_raw_events_can_tell() {
+    let node = TestNode::start().await;
+    node.set(json!({"retention.metrics": r#"{ buy = { day = "7d", raw = "2d" } }"#})).await;
+    let today_ms = Grain::Day.floor(node.node().app().now_ms());
+    let define = async |name: &str| {
+        let metric = json!({"name": name, "event": ["buy"]});
+        assert!(node.post_json("/v1/definitions", &metric).await.is_ok());
+        until_surveyed(&node).await;
+        uncounted(&node, &format!("metric={name}&range=200d")).await
+    };
+    let replay = async |name: &str| {
+        let replay = json!({"metric": name, "from": rfc3339(today_ms - 300 * DAY_MS)});
+        assert!(node.post_json("/v1/replays", &replay).await.is_ok());
+        assert_eq!(until_done(&node, name).await["state"], "done");
+        uncounted(&node, &format!("metric={name}&range=200d")).await
+    };
+    assert_eq!(define("fresh").await, Value::Null);
+
+    buy_at(&node, today_ms - 100 * DAY_MS).await;
+    assert_eq!(define("imported").await[0]["from"], rfc3339(today_ms - 100 * DAY_MS));
+    assert_eq!(replay("imported").await, Value::Null);
+    let by_plan = node.get("/v1/query?metric=buy&group_by=plan&range=5d").await.body;
+    assert_eq!(by_plan["receipt"]["complete"], true, "empty shards lack nothing: {by_plan}");
+
+    node.set(json!({"retention.raw": "0s", "retention.metrics": r#"{ buy = { day = "7d" } }"#}))
+        .await;
+    node.set(json!({"retention.raw": "30d"})).await;
+    let (first, week) = (rfc3339(today_ms - 199 * DAY_MS), rfc3339(today_ms - 6 * DAY_MS));
+    for lacks in [define("late").await, replay("late").await] {
+        assert!(lacks[0]["from"].as_str() <= Some(&first) && lacks[0]["to"] == week, "{lacks}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn promql_and_trials_of_alerts_warn_of_time_that_a_metric_has_not_counted() {
     let node = TestNode::start().await;
     buy_at(&node, node.node().app().now_ms() - 3 * DAY_MS).await;

@@ -25,6 +25,18 @@ pub fn common(some: &[Range<i64>], others: &[Range<i64>]) -> Times {
     both.filter(|range| !range.is_empty()).collect()
 }
 
+/// The times that are in a list or in one more range.
+pub fn joined(mut all: Times, more: Range<i64>) -> Times {
+    all.extend((!more.is_empty()).then_some(more));
+    all.sort_unstable_by_key(|range| range.start);
+    all.dedup_by(|next, last| {
+        let touches = next.start <= last.end;
+        last.end = if touches { last.end.max(next.end) } else { last.end };
+        touches
+    });
+    all
+}
+
 /// What one metric has not counted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Missed {

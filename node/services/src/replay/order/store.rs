@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_cluster::meta::documents::{CONFLICT, Document, DocumentChange, REPLAYS};
-use tallymesh_cluster::meta::metrics::uncounted::Narrowing;
+use tallymesh_cluster::meta::metrics::uncounted::{Narrowing, joined};
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::replay::Days;
 use tallymesh_protocol::tenant::Tenant;
@@ -15,6 +15,7 @@ use tallymesh_protocol::tenant::Tenant;
 use super::room::{self, Stored};
 use super::{ForgottenPerson, Order, Stage, erasures};
 use crate::documents::doubts::{self, Deleted, Doubts};
+use crate::replay::expired::Expired;
 
 /// Maximum number of attempts at a change. Other nodes may change the document concurrently.
 const ATTEMPTS_MAX: usize = 8;
@@ -451,7 +452,11 @@ async fn note_replayed(
     }
     let starts = [i64::MIN].into_iter().chain(days.iter().map(|days| days.to_ms));
     let ends = days.iter().map(|days| days.from_ms).chain([i64::MAX]);
-    let times = starts.zip(ends).map(|(from_ms, to_ms)| from_ms..to_ms).collect();
+    let mut times = starts.zip(ends).map(|(from_ms, to_ms)| from_ms..to_ms).collect();
+    if let Some(known) = router.definitions_of(tenant).get(&metric) {
+        let expired = Box::pin(Expired::of(router, tenant, &known.definition)).await;
+        times = joined(times, expired.map_err(|problem| problem.detail)?.unknown);
+    }
     let to = Narrowing { tenant: tenant.clone(), metric, version, times, is_survey: false };
     router.decide(MetaCommand::NarrowUncounted(to)).await
 }
