@@ -81,9 +81,7 @@ for (const event of visits()) {
   tally.track(...event);
   sent++;
   if ((sent % AT_ONCE === 0 || sent === count) && !(await tally.flush())) {
-    console.error(
-      "no node takes these events: start one with `tallymesh serve`, or name another with --url",
-    );
+    console.error("not all events were counted: is a node running (`tallymesh serve`, or --url)?");
     process.exit(3);
   }
   if (sent === count) break;

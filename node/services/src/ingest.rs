@@ -35,6 +35,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::JSON_DEPTH_MAX;
 use tallymesh_protocol::query::token::{WriteToken, cluster_mark};
 use tallymesh_protocol::tenant::Tenant;
+use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_replica::{AppendError, AppendOutcome};
 use tallymesh_storage::clock::Clock;
 use tallymesh_storage::dead_letters::DeadLetters;
@@ -330,10 +331,12 @@ impl Ingest {
     }
 }
 
-/// How far a client's clock is ahead of this node's; 0 within the tolerance.
+/// How far a client's clock is ahead of this node's; 0 within the tolerance. It is rounded to
+/// minutes, so that a slow request does not move its events behind those of the next one.
 fn clock_ahead_ms(sent_at_ms: Option<i64>, now_ms: i64) -> i64 {
     let ahead = sent_at_ms.map(|sent_at_ms| sent_at_ms.saturating_sub(now_ms));
-    ahead.filter(|ahead| ahead.unsigned_abs() >= CLIENT_CLOCK_TOLERANCE_MS).unwrap_or(0)
+    let wrong = ahead.filter(|ahead| ahead.unsigned_abs() >= CLIENT_CLOCK_TOLERANCE_MS);
+    wrong.map_or(0, |ahead| Grain::Minute.floor(ahead + MINUTE_MS / 2))
 }
 
 impl Shared {

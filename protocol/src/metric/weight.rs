@@ -32,6 +32,11 @@ impl Weight {
         Self(u64::try_from(all).unwrap_or(WEIGHT_MAX).min(WEIGHT_MAX))
     }
 
+    /// The smallest share, in millionths, for which [`Self::as_sample`] stays within the range.
+    pub fn least_share(self) -> u32 {
+        self.0.div_ceil(WEIGHT_MAX / WEIGHT_ONE) as u32
+    }
+
     /// Creates a weight from millionths. `None` if it is out of range.
     pub fn of_millionths(millionths: u64) -> Option<Self> {
         (1..=WEIGHT_MAX).contains(&millionths).then_some(Self(millionths))

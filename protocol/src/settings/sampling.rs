@@ -46,6 +46,7 @@ impl Sampling {
     pub fn keep(&self, event: &str, id: u128, person: u64, weight: Weight) -> Option<Weight> {
         let by_person = self.people.get(event);
         let Some(&share) = self.events.get(event).or(by_person) else { return Some(weight) };
+        let share = share.max(weight.least_share());
         let hash = match by_person {
             Some(_) if person != 0 => xxh3_64_with_seed(&person.to_le_bytes(), SEED),
             _ => xxh3_64_with_seed(&id.to_le_bytes(), SEED),
@@ -74,6 +75,15 @@ mod tests {
             .map(Weight::millionths)
             .collect();
         (weights.iter().sum::<u64>() as f64 / WEIGHT_ONE as f64, weights.len())
+    }
+
+    #[test]
+    fn heavy_events_are_kept_more_often_instead_of_losing_weight() {
+        let (sampling, weight) =
+            (sampling(&[("move", 1_000)], &[]), Weight::of(1e5).expect("in range"));
+        let kept = (0..10_000).filter_map(|id| sampling.keep("move", id, 0, weight));
+        let all = kept.map(Weight::millionths).sum::<u64>() as f64 / WEIGHT_ONE as f64;
+        assert!((0.85e9..1.15e9).contains(&all), "{all}");
     }
 
     #[test]

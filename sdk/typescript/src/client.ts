@@ -10,7 +10,7 @@ export interface Fields {
   user_id?: string | number | null | undefined;
   anonymous_id?: string | undefined;
   session_id?: string | undefined;
-  /** When it happened, if not now. */
+  /** When it happened, if not now. If this machine's clock is wrong, this is shifted too. */
   timestamp?: Date | number | string | undefined;
   /** Events with the same id count once. An id is generated if none is given. */
   event_id?: string | undefined;
@@ -62,17 +62,19 @@ export interface Client<E extends EventMap<E> = AnyEvents> {
   identify(user: string | number | null, properties?: Record<string, unknown>): void;
   /**
    * Sends all pending events. Resolves to `true` once all are counted, or `false` after `withinMs`
-   * milliseconds (10 s by default).
+   * milliseconds (10 s by default). It is also `false` if any were lost or rejected since the last
+   * `flush` ended.
    */
   flush(withinMs?: number): Promise<boolean>;
 }
 
-/**
- * Drops undefined fields, so that an undefined id does not overwrite the event's own id, which
- * ensures that it counts once.
- */
+/** Drops fields that would overwrite the id and the time, with which an event counts once. */
 const said = (fields: Fields | undefined) =>
-  Object.fromEntries(Object.entries(fields ?? {}).filter(([, value]) => value !== undefined));
+  Object.fromEntries(
+    Object.entries(fields ?? {}).filter(([name, value]) =>
+      name === "event_id" || name === "timestamp" ? (value ?? "") !== "" : value !== undefined,
+    ),
+  );
 
 /** Creates a client. `common` returns the fields that every event gets at that moment. */
 export function client<E extends EventMap<E>>(

@@ -112,6 +112,9 @@ export function outbox({
   let quietUntil = 0;
   /** When the page last reported that it was closing, by the same clock. */
   let leftAt = Number.NEGATIVE_INFINITY;
+  /** How often events were lost or rejected, and how many of these times `flush` has reported. */
+  let mishaps = 0;
+  let reported = 0;
 
   /** A timer that does not keep a Node process alive. */
   const later = (run: () => void, ms: number) => {
@@ -119,8 +122,11 @@ export function outbox({
     (timer as { unref?: () => void }).unref?.();
     return timer;
   };
-  const lost = (events: number, why: string) =>
-    onLost ? onLost(events, why) : console.warn(`tallymesh: ${events} events lost: ${why}`);
+  const lost = (events: number, why: string) => {
+    mishaps++;
+    if (onLost) onLost(events, why);
+    else console.warn(`tallymesh: ${events} events lost: ${why}`);
+  };
   const countOf = (value: string) => value.split("\n").length - 1;
   const drop = (key: string, why: string) => {
     const value = place.get(key);
@@ -197,7 +203,10 @@ export function outbox({
         place.remove(key);
         // Keep backing off while a rejected batch is still waiting.
         if (!place.get(failed)) pause = 0;
-        if (answer.rejected?.[0]) console.warn("tallymesh: rejected", answer.rejected);
+        if (answer.rejected?.[0]) {
+          mishaps++;
+          console.warn("tallymesh: rejected", answer.rejected);
+        }
         if (!isOfUser) onAnswer?.(answer);
         return;
       }
@@ -293,6 +302,7 @@ export function outbox({
     },
     async flush(withinMs = FLUSH_MS) {
       const until = performance.now() + withinMs;
+      const known = reported;
       // The first attempt ignores any pause; later ones respect it.
       for (let look = resume; ; look = drain) {
         let timer: ReturnType<typeof setTimeout> | undefined;
@@ -302,9 +312,12 @@ export function outbox({
           });
         await Promise.race([look(), wait(until - performance.now())]);
         clearTimeout(timer);
-        if (!place.keys().some((key) => key.includes(me))) return true;
+        const isEmpty = !place.keys().some((key) => key.includes(me));
         const left = until - performance.now();
-        if (left <= 0) return false;
+        if (isEmpty || left <= 0) {
+          reported = mishaps;
+          return isEmpty && mishaps === known;
+        }
         await wait(Math.min(Math.max(quietUntil - performance.now(), LOOK_MS), left));
       }
     },

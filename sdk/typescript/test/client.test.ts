@@ -48,7 +48,7 @@ describe("a client", () => {
     expect(new Set(events.map((event) => event.event_id)).size).toBe(6);
   });
 
-  it("gives an event its id and its time also where they are said to be undefined", async () => {
+  it("gives an event its id and its time also where they are undefined or empty", async () => {
     const events = heard();
     const tally = tallymesh({ url: "http://node" });
     tally.identify("ada");
@@ -57,9 +57,12 @@ describe("a client", () => {
       {},
       { event_id: undefined, timestamp: undefined, user_id: undefined, value: 3 },
     );
+    tally.track("bought", {}, { event_id: "", timestamp: "" });
+    // @ts-expect-error: plain JavaScript passes what a database has
+    tally.track("bought", {}, { event_id: null, timestamp: null });
     expect(await tally.flush()).toBe(true);
-    const [id, time] = [expect.stringMatching(/./), expect.any(Number)];
-    expect(events).toMatchObject([{ event_id: id, timestamp: time, user_id: "ada", value: 3 }]);
+    const own = { event_id: expect.stringMatching(/./), timestamp: expect.any(Number) };
+    expect(events).toMatchObject([{ ...own, user_id: "ada", value: 3 }, own, own]);
   });
 
   it("says what is known of a user before the events that count by it", async () => {

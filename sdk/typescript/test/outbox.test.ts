@@ -154,9 +154,18 @@ describe("events on their way", () => {
         : node.fetch(url, init),
     );
     for (let i = 0; i < 5; i++) box.add(event(i));
-    expect(await box.flush()).toBe(true);
+    expect(await box.flush()).toBe(false);
     expect([...node.counted].sort()).toEqual(["e0", "e1", "e3", "e4"]);
     expect(lost).toEqual([[1, "odd"]]);
+  });
+
+  it("that are rejected fail every flush under way, and no later one", async () => {
+    const box = open(memory());
+    node.fates = [Response.json({ count: 0, rejected: [{ index: 0, code: "bad_field" }] })];
+    box.add(event(0));
+    expect(await Promise.all([box.flush(), box.flush()])).toEqual([false, false]);
+    box.add(event(1));
+    expect(await box.flush()).toBe(true);
   });
 
   it("do not wait for a batch that something in between refuses for ever", async () => {
@@ -191,7 +200,7 @@ describe("events on their way", () => {
     const chars = [...place.kept.values()].reduce((sum, value) => sum + value.length, 0);
     expect(chars).toBeLessThanOrEqual(5_000);
     node.fates = [];
-    expect(await box.flush()).toBe(true);
+    expect([await box.flush(), box.waiting()]).toEqual([false, 0]);
     const gone = lost.reduce((sum, [events]) => sum + events, 0);
     expect(gone).toBeGreaterThan(100);
     expect([...node.counted]).toEqual(all(200).slice(gone));

@@ -40,10 +40,13 @@ pub enum Position {
 
 /// Serializers with a schema registry write a zero byte and the schema id before the JSON.
 const SCHEMA_ID_BYTES: usize = 5;
+/// Writers of .NET put this before each text.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Appends the event of a record as one line. Values that are not events are kept as they are, so
 /// that the node rejects them with a reason.
 pub fn append_line(value: Option<&[u8]>, origin: &Origin<'_>, out: &mut Vec<u8>) {
+    let value = value.map(|value| value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value));
     let value: &[u8] = match value {
         Some([0, rest @ ..]) if rest.get(SCHEMA_ID_BYTES - 1) == Some(&b'{') => {
             &rest[SCHEMA_ID_BYTES - 1..]
@@ -220,6 +223,7 @@ mod tests {
                 "orders-3-7-1767268800000",
                 1_767_268_800_000,
             ),
+            ("\u{feff}{}", "orders", "orders-3-7-1767268800000", 1_767_268_800_000),
             (" { } ", "orders", "orders-3-7-1767268800000", 1_767_268_800_000),
             ("\0\0\0\0\x09{\"event\":\"a\",\"event_id\":\"1\"}", "a", "1", 1_767_268_800_000),
             (

@@ -175,7 +175,9 @@ impl Shared {
                     "rejected events of a Kafka producer; see `tallymesh dead-letters ls`"
                 );
             }
-            if !totals.any_accepted {
+            // After an error, some idempotent producers never send again, not even to other topics.
+            let is_numbered = batches.iter().any(|batch| batch.sequence.is_some());
+            if !totals.any_accepted && !is_numbered {
                 let message = format!("every event was rejected: {why}");
                 return Outcome {
                     refused: totals.refused,

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use serde_json::{Value, json};
-use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS, rfc3339};
 
 use crate::http::harness::{TestNode, answer, gzip, lines, lz4, zstd};
 
@@ -176,13 +176,17 @@ async fn events_of_a_client_with_a_wrong_clock_count_when_they_happened() {
     let now = node.machine.clock.wall_ms();
     for (name, ahead) in [("ahead", DAY_MS), ("behind", -365 * DAY_MS)] {
         let event = json!({"event": name, "timestamp": now + ahead - MINUTE_MS});
+        // The time that a request takes must not move its events.
+        let sent_at = now + ahead - 200;
         assert_eq!(
-            node.post_json(&format!("/v1/events?sent_at={}", now + ahead), &event).await.counts(),
+            node.post_json(&format!("/v1/events?sent_at={sent_at}"), &event).await.counts(),
             (200, 1, 0, 0),
             "{name}"
         );
         let got = node.get(&format!("/v1/query?metric={name}&range=5m")).await;
         assert_eq!(got.body["data"][0]["values"]["count"], 1, "{name}: {got:?}");
+        let found = node.get(&format!("/v1/events?metric={name}&range=5m")).await;
+        assert_eq!(found.body["data"][0]["timestamp"], rfc3339(now - MINUTE_MS), "{found:?}");
     }
     for nonsense in ["noon".to_owned(), format!("{now}000")] {
         let refused =

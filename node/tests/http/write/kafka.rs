@@ -92,6 +92,11 @@ fn plain(key: &str) -> Vec<u8> {
 
 /// Records as one batch; `first` is the first sequence number of an idempotent producer.
 fn batch(values: &[&str], first: i32) -> Vec<u8> {
+    batch_of(77, 0, values, first)
+}
+
+/// Like [`batch`]. Producer -1 is not idempotent. `codec` is only claimed: nothing is compressed.
+fn batch_of(producer: i64, codec: u8, values: &[&str], first: i32) -> Vec<u8> {
     let varint = |number: usize| {
         let zigzag = number << 1;
         if zigzag < 0x80 {
@@ -100,10 +105,10 @@ fn batch(values: &[&str], first: i32) -> Vec<u8> {
             vec![zigzag as u8 | 0x80, (zigzag >> 7) as u8]
         }
     };
-    let mut checked = vec![0, 0];
+    let mut checked = vec![0, codec];
     checked.extend_from_slice(&(values.len() as i32 - 1).to_be_bytes());
     checked.extend_from_slice(&[1_735_689_600_000_i64.to_be_bytes(); 2].concat());
-    checked.extend_from_slice(&77_i64.to_be_bytes());
+    checked.extend_from_slice(&producer.to_be_bytes());
     checked.extend_from_slice(&[0, 0]);
     checked.extend_from_slice(&first.to_be_bytes());
     checked.extend_from_slice(&(values.len() as i32).to_be_bytes());
@@ -178,7 +183,11 @@ async fn numbered_records_count_once_without_ids_and_nothing_overtakes_what_fail
 
     const INVALID_RECORD: i16 = 87;
     const OUT_OF_ORDER: i16 = 45;
-    assert_eq!(client.send(&batch(&["nope", "7"], 8)).await, INVALID_RECORD);
+    const GZIP: u8 = 1;
+    assert_eq!(client.send(&batch_of(-1, 0, &["nope", "7"], -1)).await, INVALID_RECORD);
+    assert_eq!(client.send(&batch(&["nope", "7"], 8)).await, 0, "kafka-python would stop for good");
+    assert_eq!(node.metric("tallymesh_rejected_total").await, 5.0);
+    assert_eq!(client.send(&batch_of(77, GZIP, &same[..2], 8)).await, INVALID_RECORD);
     assert_eq!(
         client.send(&batch(&same, 10)).await,
         OUT_OF_ORDER,
