@@ -288,6 +288,19 @@ impl Cluster {
             .collect()
     }
 
+    /// What `/health` says if `cluster.join` names nodes of another cluster, as after a restore
+    /// while the old nodes still run.
+    pub fn other_cluster_warning(&self) -> Option<String> {
+        let table = self.inner.peers.watch();
+        let addresses = Vec::from_iter(table.borrow().of_other_clusters()).join(", ");
+        (!addresses.is_empty()).then(|| {
+            format!(
+                "another cluster of the same name runs at {addresses}, so clients may be split \
+                 between the two: stop one of them, or correct cluster.join"
+            )
+        })
+    }
+
     /// What the members export to ClickHouse, by name. Those that have not said so are left out.
     pub fn exports(&self) -> BTreeMap<String, Exports> {
         let exports_of = |number: u64| {

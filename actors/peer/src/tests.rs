@@ -327,7 +327,7 @@ async fn other_cookie_and_other_cluster_are_refused_with_the_reason() {
         .expect("table")
         .clone();
     assert!(table.failed[&cookie.peers.me().address].contains("cookie differs"), "{table:?}");
-    assert!(table.failed[&cluster.peers.me().address].contains("belongs to cluster"), "{table:?}");
+    assert_eq!(Vec::from_iter(table.of_other_clusters()), [&cluster.peers.me().address]);
     assert!(table.connected.is_empty());
 }
 

@@ -34,6 +34,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Assumed maximum difference between log time and the clocks of other members, in milliseconds.
 const SKEW_MS_MAX: i64 = 5_000;
+/// A copy that is further behind its leader than this cannot tell how the events that it lacks are
+/// dated, in milliseconds.
+const LAG_MS_MAX: i64 = 10_000;
 /// Maximum number of attempts to have work repeated. Other shards may report progress meanwhile.
 const REPEAT_ATTEMPTS_MAX: usize = 8;
 
@@ -67,7 +70,7 @@ pub struct ShardLoss {
     /// This node's copy is complete up to this time, in UTC milliseconds. `None` without a copy, or
     /// if nothing was ever written to it.
     pub as_of_ms: Option<i64>,
-    /// How far back the late events are dated that were arriving then, in UTC milliseconds.
+    /// How far back missing events may be dated, in UTC milliseconds, if they may be late ones.
     pub late_from_ms: Option<i64>,
     /// The surviving members whose copy has stopped, and why.
     pub stopped: BTreeMap<u64, String>,
@@ -237,12 +240,18 @@ impl Cluster {
         // The copy is complete up to the last heartbeat in which the leader reported the same
         // number of events, or else up to the last timestamp in this node's log.
         let heard_ms = heard
-            .filter(|_| !led && missing == Some(0))
+            .filter(|_| !led)
             .map(|heard| now_ms - self.now().saturating_sub(heard.at).as_millis() as i64);
+        let level_ms = heard_ms.filter(|_| missing == Some(0));
         let as_of_ms =
-            here.map(|(_, log_time_ms)| heard_ms.unwrap_or(log_time_ms).max(log_time_ms));
+            here.map(|(_, log_time_ms)| level_ms.unwrap_or(log_time_ms).max(log_time_ms));
         let as_of_ms = as_of_ms.filter(|ms| *ms > i64::MIN);
-        let late_from_ms = self.local().glance(id, ShardState::late_from_ms).flatten();
+        // An import goes to all shards, and may not have reached this copy yet.
+        let late = (0..self.local().count())
+            .filter_map(|shard| self.local().glance(ShardId(shard), ShardState::late_from_ms)?);
+        let lag_ms = heard_ms.zip(as_of_ms).map(|(heard_ms, as_of_ms)| heard_ms - as_of_ms);
+        let is_stale = missing > Some(0) && lag_ms > Some(LAG_MS_MAX);
+        let late_from_ms = here.and(if is_stale { Some(0) } else { late.min() });
         ShardLoss { shard: id.0, fate, events, missing, as_of_ms, late_from_ms, stopped }
     }
 

@@ -85,6 +85,9 @@ impl Hello {
     }
 }
 
+/// Part of the text of [`Refused::ClusterId`]. A peer that refuses sends only the text.
+pub const OTHER_CLUSTER: &str = "belongs to cluster";
+
 /// Why a connection is refused. The texts tell operators what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
@@ -101,7 +104,7 @@ pub enum Refused {
     )]
     ClusterName { ours: String, theirs: String },
     #[error(
-        "node {name} ({node}) belongs to cluster {theirs}, this node to {ours}: one of the two \
+        "node {name} ({node}) {OTHER_CLUSTER} {theirs}, this node to {ours}: one of the two \
          has another cluster's data; start it with an empty directory to make it join"
     )]
     ClusterId { ours: String, theirs: String, node: NodeId, name: String },

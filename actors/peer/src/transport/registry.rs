@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::liveness::LivenessTracker;
 use crate::NodeId;
-use crate::auth::handshake::Hello;
+use crate::auth::handshake::{Hello, OTHER_CLUSTER};
 use crate::limits::{URGENT_WINDOW_BYTES, WINDOW_BYTES};
 use crate::names;
 use crate::session::Session;
@@ -23,6 +23,13 @@ pub struct PeerTable {
     pub at: BTreeMap<String, NodeId>,
     /// Why the last dial of each address failed.
     pub failed: BTreeMap<String, String>,
+}
+
+impl PeerTable {
+    /// The addresses at which a node of another cluster with the same name answered last.
+    pub fn of_other_clusters(&self) -> impl Iterator<Item = &str> {
+        self.failed.iter().filter(|(_, why)| why.contains(OTHER_CLUSTER)).map(|(at, _)| at.as_str())
+    }
 }
 
 #[derive(Default)]

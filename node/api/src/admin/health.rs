@@ -213,6 +213,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(retention_of_unknown_tenant(app))
         .chain(app.router.journey_warnings())
         .chain(app.router.cluster().and_then(|cluster| cluster.damage_warning()))
+        .chain(app.router.cluster().and_then(|cluster| cluster.other_cluster_warning()))
         .chain(app.router.metadata_warning())
         .chain(app.router.cluster().into_iter().flat_map(|cluster| cluster.room_warnings()))
         .chain(app.visitors.iter().flat_map(|visitors| visitors.warnings(app.now_ms())))

@@ -366,7 +366,7 @@ fn describe(recovered: &Recovered, give_up: bool) -> String {
         }
         if let Some(from) = here.iter().filter_map(|shard| shard.late_from.as_deref()).min() {
             text.push_str(&format!(
-                "Late events were arriving then, so answers back to {from} will be incomplete. \
+                "Some may be late events, so answers back to {from} will be incomplete. \
                  `tallymesh cluster losses --adjust` corrects that date.\n"
             ));
         }
