@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tallymesh_cluster::meta::tenants::is_within_share;
 use tallymesh_protocol::definition::FieldRef;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::filter::Filter;
@@ -92,15 +93,17 @@ impl TailHub {
             && self.shared.channels.lock().contains_key(tenant)
     }
 
-    /// Subscribes to a tenant's events. `None` if there are too many watchers.
+    /// Subscribes to a tenant's events. `None` if there are too many watchers, in all or of this
+    /// tenant. Operators may use all places.
     pub fn watch(&self, tenant: Tenant) -> Option<Watcher> {
         let shared = &self.shared;
-        let max = shared.watchers_max;
-        shared
-            .watchers
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
-            .ok()?;
         let mut channels = shared.channels.lock();
+        let free = shared.watchers_max - shared.watchers.load(Ordering::Relaxed);
+        let held = channels.get(&tenant).map_or(0, broadcast::Sender::receiver_count);
+        if !is_within_share(if tenant == Tenant::default() { 0 } else { held }, free) {
+            return None;
+        }
+        shared.watchers.fetch_add(1, Ordering::Relaxed);
         let sender = channels
             .entry(tenant.clone())
             .or_insert_with(|| broadcast::channel(shared.buffer_events).0);
@@ -231,6 +234,14 @@ mod tests {
             properties: Some(r#"{"a":[1]}"#),
             ..Event::default()
         }
+    }
+
+    #[test]
+    fn one_tenant_leaves_places_for_others() {
+        let hub = TailHub::new(4, 8);
+        let greedy = Vec::from_iter(std::iter::from_fn(|| hub.watch(Tenant::new("greedy"))));
+        let operators = Vec::from_iter(std::iter::from_fn(|| hub.watch(Tenant::default())));
+        assert_eq!((greedy.len(), operators.len()), (6, 2));
     }
 
     #[tokio::test]

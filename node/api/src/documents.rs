@@ -31,11 +31,7 @@ pub(super) fn router() -> OpenApiRouter<AppState> {
 /// # Errors
 /// 403 for such a key.
 pub(crate) fn may_write(caller: &Caller) -> Result<(), Problem> {
-    let is_of_pages = |key: &Arc<crate::caller::keyring::Grant>| {
-        let record = key.record();
-        !record.narrowing.origins.is_empty() || record.public_key.is_some()
-    };
-    if caller.key.as_ref().is_some_and(is_of_pages) {
+    if caller.is_public() {
         return Err(Problem::new(
             ErrorCode::Forbidden,
             "this key is for web pages, where it is public, so it cannot change anything",
@@ -100,6 +96,13 @@ pub(crate) async fn change(
     body: Option<Arc<str>>,
 ) -> Result<(), Problem> {
     let (author, tenant) = (caller.author(), caller.tenant.clone());
+    let has_room = |body: &str| app.router.agreed().state().documents.has_room_for(&tenant, body);
+    if !body.as_deref().is_none_or(has_room) {
+        let detail = format!(
+            "the documents of the tenant `{tenant}` have reached their share of the cluster's room: remove some"
+        );
+        return Err(Problem::new(ErrorCode::BadParameter, detail));
+    }
     let (by, at_ms) = (author.key.clone(), app.now_ms());
     let change = DocumentChange {
         tenant,

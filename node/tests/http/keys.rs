@@ -369,6 +369,25 @@ async fn a_signed_token_shows_a_visitor_their_own_numbers_and_ends_with_its_key(
         with(&token, node.request(Method::GET, "/v1/metrics")).await.problem(),
         (403, "forbidden")
     );
+
+    let sign = |claims: Value| {
+        jsonwebtoken::encode(&header, &claims, &EncodingKey::from_ed_der(&pair.serialize_der()))
+            .expect("signed")
+    };
+    let of_cluster = node.request(Method::GET, "/v1/settings");
+    assert_eq!(with(&sign(json!({"exp": now_s + 600})), of_cluster).await.status, 403);
+    // Messages must not put off the end of a stream.
+    let brief = sign(json!({"exp": node.node().app().now_ms() / 1_000 + 4}));
+    let live = node.request(Method::GET, "/v1/live?query=metric%3Dsell%26range%3D1h");
+    let mut stream = live.bearer_auth(brief).send().await.expect("answered");
+    in_time("the end of the stream", async {
+        while let Ok(Some(_)) = stream.chunk().await {
+            with(&admin, node.request(Method::POST, "/v1/events").json(&json!({"event": "sell"})))
+                .await;
+        }
+    })
+    .await;
+
     assert!(with(&admin, node.request(Method::DELETE, &format!("/v1/keys/{id}"))).await.is_ok());
     assert_eq!(
         with(&token, node.request(Method::GET, COUNT)).await.problem(),
@@ -401,6 +420,8 @@ async fn a_page_reads_with_a_key_and_changes_nothing_without() {
         (got.status, &got.headers["access-control-allow-origin"]),
         (200, &page.parse().expect("a value"))
     );
+    let of_cluster = node.request(Method::GET, "/v1/settings").header("origin", page);
+    assert_eq!(with(&reader, of_cluster).await.problem(), (403, "forbidden"));
     let told = answer(node.request(Method::GET, COUNT).header("origin", page)).await;
     assert!(
         told.status == 401 && told.headers.contains_key("access-control-allow-origin"),

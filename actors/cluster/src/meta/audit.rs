@@ -211,6 +211,13 @@ pub fn with_audit_entry(
         };
         return if is_new { Err(why()) } else { Ok(command) };
     }
+    if let MetaCommand::AddKey { record: KeyRecord { tenant, .. }, .. } = &command
+        && !state.has_room_for_key(tenant, at_ms)
+    {
+        return Err(format!(
+            "the tenant `{tenant}` has its share of the cluster's keys: revoke some"
+        ));
+    }
     let mut then = state.clone();
     then.apply(command.clone())?;
     if let MetaCommand::Document(change) = &command

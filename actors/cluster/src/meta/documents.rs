@@ -14,6 +14,7 @@ use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
 use super::keys::DASHBOARDS;
+use super::tenants::is_within_share;
 
 /// Maximum size of a document, in bytes.
 pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
@@ -159,6 +160,23 @@ impl Documents {
     pub(super) fn can_be_sent(&self, kind: &str) -> bool {
         self.fit_into(SENT_BYTES_MAX)
             && (kind == REPLAYS || self.without_orders().fit_into(SENT_BYTES_MAX - ORDERS_BYTES))
+    }
+
+    /// Whether a tenant stays within its share if it saves one more text. Operators may use all.
+    pub fn has_room_for(&self, tenant: &Tenant, body: &str) -> bool {
+        const ROOM_BYTES: usize = SENT_BYTES_MAX - ORDERS_BYTES;
+        // Escaping at most doubles a text, so mostly nothing has to be measured.
+        if *tenant == Tenant::default() || 4 * (self.bytes() + body.len()) <= ROOM_BYTES {
+            return true;
+        }
+        let sent_bytes = |kinds: &Kinds| serde_json::to_vec(kinds).map_or(0, |json| json.len());
+        let (mut held, mut all) = (body.len(), body.len());
+        for (owner, kinds) in self.without_orders().0.iter() {
+            let bytes = sent_bytes(kinds);
+            held += if owner == tenant { bytes } else { 0 };
+            all += bytes;
+        }
+        is_within_share(held, ROOM_BYTES.saturating_sub(all))
     }
 
     fn fit_into(&self, bytes_max: usize) -> bool {
@@ -478,6 +496,24 @@ mod tests {
         assert!(by(&state, put("small", 1, "2")).is_err_and(|why| why.contains("remove some")));
         assert!(by(&state, put("more-0", 1, "")).is_ok(), "that helps");
         assert!(state.documents.can_be_sent(REPLAYS), "people can still be forgotten");
+    }
+
+    #[test]
+    fn one_tenant_leaves_room_for_the_documents_of_others() {
+        let (mut state, [greedy, modest]) = (state(), ["greedy", "modest"].map(Tenant::new));
+        state.tenants.insert(greedy.clone(), TenantRecord::new(&mut StdRng::seed_from_u64(3)));
+        let (quotes, mut saved) = ("\"".repeat(DOCUMENT_BYTES_MAX), 0);
+        while state.documents.has_room_for(&greedy, &quotes) {
+            let MetaCommand::Document(change) = put(&format!("d{saved}"), 0, &quotes) else {
+                panic!()
+            };
+            state
+                .change_document(DocumentChange { tenant: greedy.clone(), ..change })
+                .expect("saved");
+            saved += 1;
+        }
+        assert!(saved > 20 && state.documents.can_be_sent(DASHBOARDS), "{saved}");
+        assert!(state.documents.has_room_for(&modest, &quotes));
     }
 
     #[test]

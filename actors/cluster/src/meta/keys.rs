@@ -10,6 +10,7 @@ use tallymesh_protocol::access::{Narrowing, Scope, Scopes};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
+use super::tenants::is_within_share;
 use text::KeyDigest;
 
 /// Maximum number of keys. Every node has all of them in memory, and every metadata snapshot
@@ -124,6 +125,14 @@ impl MetaState {
         Ok(())
     }
 
+    /// Whether a tenant stays within its share if it gets another key. Operators may use all.
+    pub(super) fn has_room_for_key(&self, tenant: &Tenant, now_ms: i64) -> bool {
+        let good = || self.keys.values().filter(|key| key.is_good(now_ms));
+        let held = good().filter(|key| key.tenant == *tenant).count();
+        *tenant == Tenant::default()
+            || is_within_share(held, KEYS_MAX.saturating_sub(good().count()))
+    }
+
     /// Has keys expire at these times, in UTC milliseconds, unless they do so earlier.
     pub(super) fn end_keys(&mut self, ends: &BTreeMap<String, i64>) {
         for (id, ends_ms) in ends {
@@ -187,6 +196,16 @@ mod tests {
             replaced: None,
             public_key: None,
         }
+    }
+
+    #[test]
+    fn one_tenant_leaves_room_for_the_keys_of_others() {
+        let greedy = KeyRecord { tenant: Tenant::new("greedy"), ..record(Scope::Query, Some(9)) };
+        let keys = (0..KEYS_MAX / 4 * 3).map(|id| (id.to_string(), greedy.clone()));
+        let state = MetaState { keys: Arc::new(keys.collect()), ..MetaState::default() };
+        assert!(!state.has_room_for_key(&greedy.tenant, 8));
+        assert!(state.has_room_for_key(&greedy.tenant, 9), "they have expired");
+        assert!(state.has_room_for_key(&Tenant::new("modest"), 8));
     }
 
     #[test]

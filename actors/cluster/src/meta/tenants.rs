@@ -16,6 +16,12 @@ use super::MetaState;
 /// Maximum number of tenants in a cluster.
 pub const TENANTS_MAX: usize = 1_000;
 
+/// Whether a tenant that has `held` of something that all share may take more of what is `free`.
+/// It gets three quarters of what the others leave, so that none can lock the others out.
+pub fn is_within_share(held: usize, free: usize) -> bool {
+    held < free.saturating_mul(3)
+}
+
 /// The data that the cluster stores for a [`Tenant`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantRecord {

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::refusal::Refusal;
 use super::send;
+use crate::caller::Caller;
 use crate::sql::{Answer, LeaseGuard};
 
 const TYPES: u8 = b't';
@@ -54,6 +55,8 @@ pub struct Rows {
     pub copy_end: &'static [u8],
     /// When the client last asked for rows.
     pub read_at: Instant,
+    /// Who may read the rows. `None` if they say nothing about a tenant.
+    pub caller: Option<Caller>,
 }
 
 impl Rows {
@@ -73,6 +76,7 @@ impl Rows {
             end: End::NotYet,
             copy_end: &[],
             read_at,
+            caller: None,
         };
         let mut first = rows.frame().await?;
         if first[0] == TYPES {
@@ -116,6 +120,7 @@ impl Rows {
             end: End::NotYet,
             copy_end: &[],
             read_at,
+            caller: None,
         }
     }
 

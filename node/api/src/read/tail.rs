@@ -58,7 +58,7 @@ async fn tail(
     caller.may(Scope::Query)?;
     let watcher = app.tail.watch(caller.tenant.clone()).ok_or_else(|| {
         let limit = app.config.tail.subscribers_max;
-        Problem::new(ErrorCode::Overloaded, format!("{limit} clients are already connected"))
+        Problem::new(ErrorCode::Overloaded, "too many clients are already connected")
             .limit(limit as u64)
             .retry_after_ms(RETRY_AFTER_MS)
     })?;

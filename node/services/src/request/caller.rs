@@ -63,7 +63,8 @@ impl Caller {
     /// 403 naming what is missing.
     pub fn runs_the_cluster(&self, scope: Scope) -> Result<(), Problem> {
         self.may(scope)?;
-        let is_operator = self.tenant == Tenant::default() && !self.is_narrowed();
+        let is_visitor = self.is_public() && !self.scopes.has(Scope::Admin);
+        let is_operator = self.tenant == Tenant::default() && !self.is_narrowed() && !is_visitor;
         let detail = || {
             format!(
                 "this concerns the whole cluster: it needs an unrestricted key of the tenant `{}`",
@@ -71,6 +72,12 @@ impl Caller {
             )
         };
         if is_operator { Ok(()) } else { Err(Problem::new(ErrorCode::Forbidden, detail())) }
+    }
+
+    /// Whether anybody can copy the key: it is for web pages, or for signed tokens.
+    pub fn is_public(&self) -> bool {
+        let record = self.key.as_ref().map(|key| key.record());
+        record.is_some_and(|key| !key.narrowing.origins.is_empty() || key.public_key.is_some())
     }
 
     /// Whether the key only gives access to part of the tenant's data.

@@ -5,7 +5,7 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, ETAG, IF_MATCH};
 use serde_json::{Value, json};
 
-use crate::http::harness::{Answer, TestNode, answer};
+use crate::http::harness::{Answer, TestNode, answer, in_time};
 
 const SHOP: &str = "/v1/dashboards/shop";
 
@@ -128,6 +128,17 @@ async fn a_key_that_shows_a_dashboard_asks_what_its_panels_ask() {
         .bearer_auth(&key)
         .json(&json!({"title": "x", "panels": []}));
     assert_eq!(answer(change).await.status, 403);
+
+    // A stream does not outlive its panel.
+    let live = "/v1/live?query=metric%3Dpage_view%26group_by%3Dpage%26range%3D1h";
+    let mut stream =
+        node.request(Method::GET, live).bearer_auth(&key).send().await.expect("answered");
+    assert_eq!(stream.status(), 200);
+    let emptied = node.request(Method::PUT, SHOP).bearer_auth(&admin).header(IF_MATCH, "*");
+    assert!(answer(emptied.json(&json!({"title": "x", "panels": []}))).await.is_ok());
+    in_time("the end of the stream", async { while let Ok(Some(_)) = stream.chunk().await {} })
+        .await;
+    assert_eq!((get(live).await.status, get(SHOP).await.status), (403, 200));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -405,6 +405,14 @@ async fn the_password_is_a_key_and_says_whose_data_it_is() {
         let client = connect(&node, &format!("password={password}")).await.expect("let in");
         assert_eq!(told(&client, "select count(*) from events").await, [count]);
     }
+
+    let leaving = key(json!({"scopes": ["sql"]})).await;
+    let client = connect(&node, &format!("password={leaving}")).await.expect("let in");
+    told(&client, "declare c cursor with hold for select event from events").await;
+    let revoke = node.request(reqwest::Method::DELETE, &format!("/v1/keys/{}", &leaving[5..13]));
+    assert!(revoke.bearer_auth(&admin).send().await.expect("answered").status().is_success());
+    assert!(client.simple_query("select 1").await.is_err());
+    assert_eq!(code(&client.simple_query("fetch all from c").await.expect_err("revoked")), "28000");
 }
 
 /// Sends messages, each a type and its content, and returns all that comes until the node is ready.

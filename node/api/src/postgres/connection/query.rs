@@ -4,6 +4,7 @@ use std::io;
 
 use axum::http::Method;
 use bytes::Bytes;
+use futures::FutureExt;
 use pgwire::messages::extendedquery::PortalSuspended;
 use pgwire::messages::response::{CommandComplete, TransactionStatus};
 use tallymesh_protocol::query::sql::PgClient;
@@ -146,7 +147,9 @@ impl Connection {
             now,
             now.saturating_sub(began),
         );
-        Ok(answered.map_err(|refusal| refusal.within(&portal.sql))?)
+        let mut rows = answered.map_err(|refusal| refusal.within(&portal.sql))?;
+        rows.caller = Some(caller);
+        Ok(rows)
     }
 
     /// Sends up to `max` rows (0: all), and the message that ends them.
@@ -158,6 +161,11 @@ impl Connection {
         tag: &str,
     ) -> Result<(), Failed> {
         let rows = portal.rows.as_mut().ok_or_else(|| no_cursor(""))?;
+        // A cursor may outlive its key. One that was only rotated is still accepted.
+        if rows.caller.as_ref().is_some_and(|caller| caller.ended().now_or_never().is_some()) {
+            let caller = self.shared.caller(self.peer, &self.session.headers).await;
+            rows.caller = Some(caller.map_err(Refusal::from)?);
+        }
         if with_columns {
             self.out.extend_from_slice(&rows.columns);
         }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tallymesh_cluster::meta::tenants::is_within_share;
 use tallymesh_cluster::services::queries::{Queries, QueryInfo, QueryKind};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::Answer;
@@ -176,6 +177,11 @@ impl LiveHub {
                 let limit = self.limits.topics_max;
                 return Err(full(format!("{limit} different queries are watched already"), limit));
             }
+            None if !self.has_room_for(&topics, &key) => {
+                let detail =
+                    "keys like this one watch their share of the node's live queries already";
+                return Err(full(detail.to_owned(), self.limits.topics_max));
+            }
             None => {
                 let question = Arc::new(key.1.clone());
                 let listed = self.queries.begin(QueryInfo {
@@ -194,6 +200,18 @@ impl LiveHub {
         drop(topics);
         self.wake.notify_one();
         Ok(())
+    }
+
+    /// Whether a new topic is within the share of its tenant. Its restricted keys have a share of
+    /// their own, because they are often public. Operators may use all.
+    fn has_room_for(
+        &self,
+        topics: &HashMap<Key, Arc<Topic>>,
+        (tenant, _, is_of_part): &Key,
+    ) -> bool {
+        let held = topics.keys().filter(|(of, _, part)| (of, part) == (tenant, is_of_part));
+        (*tenant == Tenant::default() && !is_of_part)
+            || is_within_share(held.count(), self.limits.topics_max - topics.len())
     }
 
     fn number(&self) -> u64 {

@@ -19,6 +19,8 @@ pub struct DashboardScope {
     router: ShardRouter,
     tenant: Tenant,
     pub names: Vec<String>,
+    /// The versions of these dashboards when the scope was made.
+    versions: Vec<Option<u64>>,
 }
 
 /// The relevant parts of a dashboard. Ignores fields that newer builds may have added.
@@ -52,8 +54,14 @@ impl DashboardScope {
         (!names.is_empty()).then(|| Self {
             router: router.clone(),
             tenant: record.tenant.clone(),
+            versions: versions(router, &record.tenant, &names),
             names,
         })
+    }
+
+    /// Whether one of the dashboards has been saved since the scope was made.
+    pub fn has_changed(&self) -> bool {
+        versions(&self.router, &self.tenant, &self.names) != self.versions
     }
 
     fn dashboards(&self) -> Vec<DashboardQueries> {
@@ -79,6 +87,12 @@ impl DashboardScope {
             .flat_map(|dashboard| &dashboard.panels)
             .any(|panel| panel.promql.as_deref() == Some(text))
     }
+}
+
+fn versions(router: &ShardRouter, tenant: &Tenant, names: &[String]) -> Vec<Option<u64>> {
+    let agreed = router.agreed();
+    let find = |name: &String| agreed.state().documents.get(tenant.as_str(), DASHBOARDS, name);
+    names.iter().map(|name| Some(find(name)?.newest.version)).collect()
 }
 
 impl DashboardQueries {

@@ -22,6 +22,7 @@ use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::weight::Weight;
 use tallymesh_storage::clock::Clock;
 use tallymesh_supervision::Context;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::dashboard_scope::DashboardScope;
@@ -50,9 +51,9 @@ pub struct Grant {
     /// Last use, UTC milliseconds; 0 for never.
     used_ms: AtomicI64,
     ended: CancellationToken,
-    /// How long a signed token remains valid. The keyring ends the streams of expired keys, but
-    /// does not track tokens.
-    lasts: Option<Duration>,
+    /// When a signed token expires. The keyring ends the streams of expired keys, but does not
+    /// track tokens.
+    ends_at: Option<Instant>,
 }
 
 impl Grant {
@@ -70,7 +71,7 @@ impl Grant {
             rate,
             used_ms: AtomicI64::new(0),
             ended: CancellationToken::new(),
-            lasts: None,
+            ends_at: None,
         }
     }
 
@@ -86,7 +87,7 @@ impl Grant {
             rate: None,
             used_ms: AtomicI64::new(0),
             ended: self.ended.clone(),
-            lasts: self.lasts,
+            ends_at: self.ends_at,
         }
     }
 
@@ -110,9 +111,9 @@ impl Grant {
     }
 
     pub(super) async fn ended(&self) {
-        match self.lasts {
+        match self.ends_at {
             None => self.ended.cancelled().await,
-            Some(lasts) => drop(tokio::time::timeout(lasts, self.ended.cancelled()).await),
+            Some(at) => drop(tokio::time::timeout_at(at, self.ended.cancelled()).await),
         }
     }
 
@@ -310,13 +311,13 @@ impl Keyring {
         let now_ms = self.clock.wall_ms();
         let record = signed_token::record(&key.record, text, now_ms)?;
         self.admit(&key)?;
-        let lasts = record
+        let ends_at = record
             .expires_ms
             .and_then(|ends_ms| u64::try_from(ends_ms - now_ms).ok())
-            .map(Duration::from_millis);
+            .map(|left_ms| Instant::now() + Duration::from_millis(left_ms));
         Ok(Arc::new(Grant {
             ended: key.ended.child_token(),
-            lasts,
+            ends_at,
             rate: None,
             ..Grant::new(id, record, &self.router)
         }))
@@ -386,12 +387,25 @@ impl Keyring {
         left.min()
     }
 
+    /// Ends the streams of links whose dashboards have changed, because their queries were checked
+    /// against the old panels. Clients connect again, and are checked against the new ones.
+    fn renew_links(&self) {
+        for (id, grant) in &mut self.ring.write().grants {
+            if grant.shown.as_ref().is_some_and(DashboardScope::has_changed) {
+                let used_ms = AtomicI64::new(grant.used_ms.load(Ordering::Relaxed));
+                let new = Grant::new(id.clone(), grant.record.clone(), &self.router);
+                std::mem::replace(grant, Arc::new(Grant { used_ms, ..new })).ended.cancel();
+            }
+        }
+    }
+
     /// Applies changes of keys until the node stops.
     pub async fn follow(self: Arc<Self>, mut context: Context) {
         let mut changes = self.router.agreed_changes();
         loop {
             changes.mark_unchanged();
             self.refresh();
+            self.renew_links();
             let next = self.end_expired().unwrap_or(LOOK_AGAIN_AFTER).min(LOOK_AGAIN_AFTER);
             match context.wait(tokio::time::timeout(next, changes.changed())).await {
                 Some(Ok(Ok(())) | Err(_)) => {}

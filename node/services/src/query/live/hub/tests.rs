@@ -306,3 +306,18 @@ async fn watchers_queries_and_memory_are_bounded() {
     let _second = hub.watcher().expect("a place");
     assert_eq!(hub.watcher().err().map(|problem| problem.status), Some(429));
 }
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_tenant_nor_a_public_key_takes_all_live_queries() {
+    let (hub, ..) = start(|limits| limits.topics_max = 64);
+    let mut watcher = hub.watcher().expect("a place");
+    let mut fill = |tenant: Tenant, is_of_part| {
+        let subject = |n: &usize| Subject { is_of_part, ..query(&format!("m{n}")).into() };
+        let fits =
+            |n: &usize| hub.watch(&mut watcher, n.to_string(), tenant.clone(), subject(n)).is_ok();
+        (0..100).take_while(fits).count()
+    };
+    assert_eq!(fill(Tenant::default(), true), 48);
+    assert_eq!(fill(Tenant::new("shop"), false), 12);
+    assert_eq!(fill(Tenant::default(), false), 4);
+}
