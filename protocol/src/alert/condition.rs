@@ -2,6 +2,7 @@
 //! it is judged.
 
 mod bounds;
+mod change;
 mod history;
 pub(super) mod incomplete;
 pub(super) mod unusual;
@@ -14,6 +15,8 @@ use crate::query::request::{Aggregate, MetricQuery};
 use crate::time::{DAY_MS, HOUR_MS};
 
 const WEEK_MS: i64 = 7 * DAY_MS;
+/// A metric may have no events for this long without being new: a weekend, from Friday evening.
+const QUIET_MS_MAX: i64 = 3 * DAY_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
@@ -129,6 +132,11 @@ const EXAMPLES: &str =
     "`> 100`, `< 2%`, `dropped > 20% hour`, `rose > 50% day`, `unusual` or `absent`";
 
 impl Condition {
+    /// Whether it compares with the same local time of earlier days.
+    pub(super) fn follows_the_clock(self) -> bool {
+        matches!(self, Self::Unusual { .. } | Self::Change { .. })
+    }
+
     /// Parses a condition.
     ///
     /// # Errors
@@ -249,17 +257,17 @@ impl Terms {
                 let span = against.ms();
                 let mut looks = vec![metric(span, 0), metric(2 * span, span)];
                 for ago in against.usual() {
-                    // Read the same two ranges in the earlier period, and the day before them. If
-                    // that day has no events, the data may begin partway through the older range,
+                    // Read the same two ranges in the earlier period, and the days before them.
+                    // If those have no events, the data may begin partway through the older range,
                     // and no comparison is possible.
                     looks.extend([
                         metric(ago + span, *ago),
                         metric(ago + 2 * span, ago + span),
-                        metric(ago + 2 * span + DAY_MS, ago + 2 * span),
+                        metric(ago + 2 * span + QUIET_MS_MAX, ago + 2 * span),
                     ]);
                 }
                 if against.usual().is_empty() {
-                    looks.push(metric(2 * span + DAY_MS, 2 * span));
+                    looks.push(metric(2 * span + QUIET_MS_MAX, 2 * span));
                 }
                 looks
             }
@@ -280,7 +288,10 @@ impl Terms {
         if self.expression.is_some() {
             return self.judge_expression(now);
         }
+        // A group in which every attempt fails has only the denominator to show that it exists.
+        let is_tried = self.per.is_some() && self.is_about_less() && at(1).number > 0.0;
         if !self.group_by.is_empty()
+            && !is_tried
             && now.number == 0.0
             && seen.last().is_none_or(|there| there.number == 0.0)
         {
@@ -392,62 +403,6 @@ impl Terms {
             (false, false) => Verdict::Between,
         };
         Finding { verdict, value: Some(value), expected: None }
-    }
-
-    fn judge_change(&self, way: Way, by: f64, against: Against, seen: &[Seen]) -> Finding {
-        let (Some([now, before]), rest) =
-            (seen.first_chunk::<2>(), seen.get(2..).unwrap_or_default())
-        else {
-            return Finding::default();
-        };
-        let (Some(value), Some(earlier)) = (now.value, before.value) else {
-            return Finding::default();
-        };
-        // The expected value, and the numbers of events that it is based on.
-        let usual = if against.usual().is_empty() {
-            rest.first().filter(|older| older.number > 0.0).map(|_| (earlier, vec![before.sure()]))
-        } else {
-            let of = |same: &[Seen]| -> Option<(f64, Vec<f64>)> {
-                let [later, first, older] = same else { return None };
-                let is_known = older.number > 0.0 && first.number > 0.0 && before.number > 0.0;
-                let growth = later.value? / first.value.filter(|first| *first != 0.0)?;
-                is_known
-                    .then(|| (earlier * growth, vec![before.sure(), later.sure(), first.sure()]))
-            };
-            rest.as_chunks::<3>().0.iter().take(against.usual().len()).find_map(|same| of(same))
-        };
-        let Some((expected, numbers)) = usual.filter(|(expected, _)| *expected > 0.0) else {
-            return Finding { value: Some(value), ..Finding::default() };
-        };
-        let found = |verdict| Finding { verdict, value: Some(value), expected: Some(expected) };
-        if before.number < self.min_events {
-            return found(Verdict::NotJudged);
-        }
-        let clear = self.clear.unwrap_or(by);
-        // Totals are subject to random variation, but the mean of given events is not.
-        let by_chance = |total: f64| {
-            let number = total / (earlier / before.sure());
-            if self.is_total {
-                bounds::of_change(&[numbers.as_slice(), &[number]].concat())
-            } else {
-                0.0
-            }
-        };
-        let (floor, ceiling) = (expected * (1.0 - by), expected * (1.0 + by));
-        let has_dropped = value < floor * (1.0 - by_chance(floor));
-        let has_risen = value > ceiling * (1.0 + by_chance(ceiling));
-        let (is_low, is_high) =
-            (value < expected * (1.0 - clear), value > expected * (1.0 + clear));
-        let (holds, is_off) = match way {
-            Way::Dropped => (has_dropped, is_low),
-            Way::Rose => (has_risen, is_high),
-            Way::Changed => (has_dropped || has_risen, is_low || is_high),
-        };
-        found(match (holds, is_off) {
-            (true, _) => Verdict::Holds,
-            (false, true) => Verdict::Between,
-            (false, false) => Verdict::Well,
-        })
     }
 
     /// Whether the current minute can be evaluated before it is over, because more events can only

@@ -314,8 +314,11 @@ impl Rule {
     /// Checks the fields that make no sense for `unusual`, which determines its limits itself.
     fn check_unusual(&self, condition: Condition, aggregate: &Aggregate) -> Result<(), Problem> {
         let is_unusual = matches!(condition, Condition::Unusual { .. });
-        if !is_unusual && self.query.tz.is_some() {
-            return Err(bad("tz", "only `unusual` depends on a time zone: leave out `tz`"));
+        if !condition.follows_the_clock() && self.query.tz.is_some() {
+            return Err(bad(
+                "tz",
+                "only changes and `unusual` depend on a time zone: leave out `tz`",
+            ));
         }
         if is_unusual && !matches!(aggregate, Aggregate::Count | Aggregate::Events) {
             return Err(bad("agg", "`unusual` always counts events: leave out `agg`"));

@@ -118,7 +118,7 @@ pub struct Told {
     pub to: Vec<String>,
     /// Number of messages so far.
     pub messages: u32,
-    /// Number of groups in the last message.
+    /// Number of groups that the recipients know to be affected, without silenced ones.
     pub groups: usize,
     /// Whether the end was reported.
     #[serde(default)]
@@ -368,10 +368,16 @@ impl Standing {
                 .groups
                 .iter()
                 .any(|affected| affected.to_ms.is_none() && !is_silenced(&affected.group));
+        let listed =
+            incident.groups.iter().filter(|affected| !is_silenced(&affected.group)).count();
+        let groups = listed + incident.more as usize;
+        if let Some(told) = incident.told.as_mut().filter(|_| is_heard || listed > 0) {
+            // Once only silenced groups keep the incident open, any other one is news again.
+            told.groups = if is_heard { told.groups.min(groups) } else { 0 };
+        }
         if !is_heard {
             return news;
         }
-        let groups = incident.group_count();
         let known = incident.told.as_ref().map(|told| told.to.as_slice()).unwrap_or_default();
         // Channels that were not notified yet.
         let new: Vec<String> =

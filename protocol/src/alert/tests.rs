@@ -171,6 +171,66 @@ fn an_hour_is_compared_with_the_usual_value_at_that_time() {
 }
 
 #[test]
+fn changes_from_and_to_nothing_are_judged() {
+    use Verdict::{Holds, Well};
+    // Noon of a day that is called Monday here.
+    const NOW_MS: i64 = 35 * DAY_MS + 12 * HOUR_MS;
+    let judged = |when: &str, rate: &dyn Fn(i64) -> f64| {
+        let terms = terms(json!({"when": when}));
+        terms.judge(&looked(&terms, NOW_MS, rate)).verdict
+    };
+    let lately = |usual: f64, now: f64| move |ms| if ms < NOW_MS - HOUR_MS { usual } else { now };
+    assert_eq!(judged("dropped > 20% hour", &lately(140.0, 0.0)), Holds);
+    assert_eq!(judged("dropped > 99% hour", &lately(400.0, 0.0)), Holds);
+    assert_ne!(judged("dropped > 20% hour", &lately(12.0, 0.0)), Holds);
+
+    let rarely =
+        |now: f64| move |ms: i64| if ms / HOUR_MS % 24 == 3 { 2.0 } else { lately(0.0, now)(ms) };
+    assert_eq!(judged("rose > 100% hour", &rarely(2_000.0)), Holds);
+    assert_ne!(judged("rose > 100% hour", &rarely(5.0)), Holds);
+
+    let office = |ms: i64| if ms / DAY_MS % 7 < 5 { 100.0 } else { 0.0 };
+    assert_eq!(judged("dropped > 30% day", &office), Well);
+    assert_eq!(
+        judged("dropped > 30% day", &|ms| if ms < 35 * DAY_MS { office(ms) } else { 0.0 }),
+        Holds
+    );
+    let gap = NOW_MS - 8 * DAY_MS..NOW_MS - 7 * DAY_MS;
+    assert_eq!(judged("rose > 30% day", &|ms| if gap.contains(&ms) { 0.0 } else { 600.0 }), Well);
+
+    // A quiet hour, by chance, must not make the next one a rise.
+    let is_quiet = |ms: i64| ms / HOUR_MS == NOW_MS / HOUR_MS - 2;
+    assert_ne!(judged("rose > 20% hour", &|ms| if is_quiet(ms) { 8.0 } else { 60.0 }), Holds);
+}
+
+#[test]
+fn a_group_without_any_success_has_a_low_share() {
+    let query = json!({"metric": "done", "per": "try", "group_by": "source"});
+    let terms = terms(json!({"query": query, "when": "< 50%"}));
+    let verdict = |tries: f64| terms.judge(&[seen(0.0), seen(tries), seen(0.0)]).verdict;
+    assert_eq!([verdict(250.0), verdict(0.0)], [Verdict::Holds, Verdict::Well]);
+}
+
+#[test]
+fn a_silenced_group_is_no_news_and_hides_none() {
+    let (rule, mut standing) = (rule(json!({})), Standing::new("t/r"));
+    let [ios, web] =
+        ["ios", "web"].map(|name| Group::from([("source".to_owned(), Some(name.to_owned()))]));
+    let told = |standing: &mut Standing, minute: i64| {
+        let news = standing.tell(&rule, minute * MINUTE_MS, |group| *group == ios);
+        Vec::from_iter(news.into_iter().map(|(kind, _)| kind))
+    };
+    standing.begins(&web, 0, Finding::default());
+    assert_eq!(told(&mut standing, 0), [Kind::Begun]);
+    standing.begins(&ios, 10 * MINUTE_MS, Finding::default());
+    assert_eq!(told(&mut standing, 10), []);
+    standing.ends(&web, 20 * MINUTE_MS);
+    assert_eq!(told(&mut standing, 20), []);
+    standing.begins(&web, 30 * MINUTE_MS, Finding::default());
+    assert_eq!([told(&mut standing, 30), told(&mut standing, 40)], [vec![Kind::More], vec![]]);
+}
+
+#[test]
 fn a_silent_group_is_an_incident_for_a_day() {
     let terms =
         terms(json!({"query": {"metric": "view", "group_by": "country_code"}, "when": "absent"}));

@@ -75,7 +75,7 @@ pub struct Watched {
     #[serde(default, deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub filter: Vec<String>,
-    /// IANA time zone for the `unusual` condition, which compares against the same time of the
+    /// IANA time zone for changes and for `unusual`, which compare against the same time of the
     /// week. Defaults to UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, example = "Europe/Berlin")]

@@ -2445,7 +2445,7 @@ export interface components {
              */
             promql?: string;
             /**
-             * @description IANA time zone for the `unusual` condition, which compares against the same time of the
+             * @description IANA time zone for changes and for `unusual`, which compare against the same time of the
              *     week. Defaults to UTC.
              * @example Europe/Berlin
              */

@@ -71,10 +71,15 @@ impl Minutes {
 }
 
 /// Returns how many minutes to read at once: fewer for rules with groups, to limit memory, and more
-/// for rules about people, because each query reads all their events.
+/// for rules about people, because each query reads all their events. Changes of anything but counts
+/// read fewer too: their ranges are long, so their merges grow with the square of the minutes.
 pub fn minutes_per_read(terms: &Terms) -> i64 {
+    let merges = |figure: &MetricQuery| {
+        !matches!(figure.aggregates.first(), Some(Aggregate::Count | Aggregate::Events))
+    };
     match terms.followed {
         Some(_) => 7 * 1_440,
+        None if terms.history_ms() > 0 && terms.query.figures().iter().any(merges) => 60,
         None if terms.is_of_one() => 1_440,
         None => 240,
     }

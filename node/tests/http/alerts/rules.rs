@@ -284,6 +284,17 @@ async fn steady_events_do_not_rise_where_last_week_has_lost_its_minutes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sum_with_events_in_every_minute_can_be_compared_by_days() {
+    let node = node().await;
+    for day in 0..11 {
+        send(&node, "a", day * 1_440..(day + 1) * 1_440, 1).await;
+    }
+    let rule = json!({"query": {"metric": "a", "agg": "sum"}, "when": "dropped > 20% day"});
+    let tried = node.post_json("/v1/alerts/test", &json!({"rule": rule, "range": "1d"})).await;
+    assert_eq!(tried.body["incidents"], json!([]), "{tried:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rule_is_unknown_if_minutes_expire_before_they_are_judged() {
     let node = node().await;
     node.set(json!({"retention.minute": "1h", "windows.lateness": "2h"})).await;

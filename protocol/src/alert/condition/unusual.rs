@@ -18,7 +18,7 @@ use std::ops::Range;
 
 use jiff::Timestamp;
 
-use super::{Condition, Finding, Look, Part, Seen, Verdict};
+use super::{Condition, Finding, Look, Part, QUIET_MS_MAX, Seen, Verdict};
 use crate::alert::Terms;
 use crate::query::request::TimeRange;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS};
@@ -37,6 +37,10 @@ const GROWTH_MAX: f64 = 10.0;
 
 /// Lowest limit for `unusual`, in multiples of the usual deviation.
 pub(in crate::alert) const LIMIT_MIN: f64 = 4.0;
+/// Up to so many past deviations count as real incidents if they exceed all others by this factor.
+/// A limit above them would hide the next outage.
+const REAL_INCIDENTS_MAX: usize = 4;
+const STANDS_OUT: f64 = 2.0;
 /// With fewer earlier periods than this, the variance is uncertain. It is then assumed to be up to
 /// twice that of independent events, because the events of a session arrive in bursts.
 const TIMES_ENOUGH: usize = 3;
@@ -49,7 +53,7 @@ const DEVIATION_MIN: f64 = 0.05 / 2.0;
 const SILENT: f64 = 4.0 * 13.8;
 
 /// Number of time ranges read for each earlier period: three buckets, the hour, a short and a long
-/// growth period, and the day before, which shows whether there were any events at all.
+/// growth period, and the days before, which show whether there were any events at all.
 const EACH: usize = 7;
 /// Number of time ranges read for the present: two buckets, the hour, and the growth periods.
 const OWN: usize = 3 + LEADS_MS.len();
@@ -100,7 +104,7 @@ impl Terms {
     /// hour earlier or later.
     pub fn window(&self, look: &Look, end_ms: i64) -> TimeRange {
         let (from_ms, to_ms) = (end_ms - look.from_ms, end_ms - look.to_ms);
-        if !self.finds_its_limit() || look.to_ms <= HOUR_MS {
+        if !self.condition.follows_the_clock() || look.to_ms <= HOUR_MS {
             return TimeRange { from_ms, to_ms };
         }
         let zone = &self.query.zone.rules;
@@ -150,7 +154,7 @@ pub(in crate::alert) fn looks() -> Vec<Look> {
                 look(ago + HOUR_MS, *ago),
                 lead(*ago, first),
                 longer,
-                look(longer.from_ms + DAY_MS, longer.from_ms),
+                look(longer.from_ms + QUIET_MS_MAX, longer.from_ms),
             ]);
         }
     }
@@ -196,7 +200,7 @@ fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviati
     let then: Vec<Vec<f64>> = periods
         .iter()
         .filter_map(known)
-        .filter(|then| then[4..].iter().all(|count| *count > 0.0))
+        .filter(|then| then[5..].iter().all(|count| *count > 0.0))
         .collect();
     if then.is_empty() {
         return None;
@@ -205,8 +209,11 @@ fn held_against(own: &[f64], leads: &[f64], earlier: &[Seen]) -> Option<(Deviati
     // Growth is measured over both a short and a long period. After an outage yesterday, today
     // looks like growth by one measure but hardly by the other.
     let by = |lead: usize| {
-        let growth =
-            |then: &[f64]| (leads[lead] / then[4 + lead]).clamp(1.0 / GROWTH_MAX, GROWTH_MAX);
+        let growth = |then: &[f64]| {
+            // The short period may be a weekend without events.
+            let lead = if then[4] > 0.0 { lead } else { 1 };
+            (leads[lead] / then[4 + lead]).clamp(1.0 / GROWTH_MAX, GROWTH_MAX)
+        };
         let mut usual: Vec<f64> = then
             .iter()
             .flat_map(|then| then[..3].iter().map(|count| steady(count * growth(then))))
@@ -264,7 +271,7 @@ fn median(values: &mut [f64]) -> f64 {
 }
 
 /// Chooses a rule's limit from its past deviations ([`Terms::off`]): the lowest limit that would
-/// have caused at most one incident.
+/// have caused at most one incident. A few that stand far above all others are taken to be real.
 pub fn unusual_from(offs: &[f64]) -> f64 {
     let incidents = |limit: f64| {
         let (mut count, mut is_open) = (0, false);
@@ -275,8 +282,9 @@ pub fn unusual_from(offs: &[f64]) -> f64 {
         }
         count
     };
-    let mut steps = std::iter::successors(Some(LIMIT_MIN), |limit| Some(limit * 1.1)).take(100);
-    steps.find(|limit| incidents(*limit) <= 1).unwrap_or(f64::MAX)
+    let steps = std::iter::successors(Some(LIMIT_MIN), |limit| Some(limit * 1.1)).take(100);
+    let lowest = |most| steps.clone().find(|limit| incidents(*limit) <= most).unwrap_or(f64::MAX);
+    lowest(1).min(STANDS_OUT * lowest(REAL_INCIDENTS_MAX))
 }
 
 #[cfg(test)]

@@ -236,7 +236,7 @@ export function Editor({
                   way === "unusual"
                     ? { way, tz, for: "0s" }
                     : isChange(way)
-                      ? { way, per: "" }
+                      ? { way, per: "", tz: draft.tz || tz }
                       : { way },
                 ),
             )}

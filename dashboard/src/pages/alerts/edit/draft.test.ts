@@ -86,6 +86,7 @@ describe("a rule as the form has it", () => {
     expect(rule).toMatchObject({ when: "unusual", query: { over: "5m", tz: "Europe/Berlin" } });
     expect(ruleOf(draftOf("a", rule, 1))).toEqual(rule);
     expect(ruleOf({ ...draftOf("a", rule, 1), way: "absent" }).query.tz).toBeUndefined();
+    expect(ruleOf({ ...draftOf("a", rule, 1), way: "rose" }).query.tz).toBe("Europe/Berlin");
   });
 
   it("is a percentage where it is a share of something", () => {

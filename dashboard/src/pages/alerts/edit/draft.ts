@@ -199,15 +199,16 @@ function queryOf(draft: Draft): Rule["query"] {
     return { metric: "", funnel: text, window: draft.window, ...name, agg: "count", over, filter };
   }
   const groups = { group_by: listed(draft.group), filter: listed(draft.filter) };
+  const zone = (draft.way === "unusual" || isChange(draft.way)) && draft.tz ? { tz: draft.tz } : {};
   if (draft.kind === "formula")
-    return { metric: "", formula: text, ...name, agg: "count", over, ...groups };
+    return { metric: "", formula: text, ...name, agg: "count", over, ...zone, ...groups };
   return {
     metric: text,
     ...name,
     agg: draft.agg,
     over,
     ...(isPer(draft) && hasAmount(draft.way) ? { per: draft.per.trim() } : {}),
-    ...(draft.way === "unusual" && draft.tz ? { tz: draft.tz } : {}),
+    ...zone,
     ...groups,
   };
 }

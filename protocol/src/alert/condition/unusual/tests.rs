@@ -139,6 +139,31 @@ fn silent_nights_are_usual_and_silent_days_are_not() {
 }
 
 #[test]
+fn weekends_without_events_do_not_blind_the_rule() {
+    let office = |bucket: usize| {
+        let is_open =
+            bucket / BUCKETS_OF_DAY % 7 < 5 && (108..204).contains(&(bucket % BUCKETS_OF_DAY));
+        if is_open { 300.0 } else { 0.0 }
+    };
+    for day in 0..5 {
+        let from = 10 * WEEK + day * BUCKETS_OF_DAY + 120;
+        let left = |bucket| if (from..from + 24).contains(&bucket) { 0.3 } else { 1.0 };
+        let totals = totals(11, 11 * WEEK, |bucket| office(bucket) * left(bucket));
+        let found = incidents(&made(&totals), &totals, 10 * WEEK..11 * WEEK);
+        let after = Vec::from_iter(found.iter().map(|at| at - (from - 10 * WEEK) as i64));
+        assert!(matches!(after.as_slice(), [0..4]), "day {day}: {after:?}");
+    }
+}
+
+#[test]
+fn two_past_outages_do_not_hide_the_third() {
+    let outages = [7 * WEEK + 400, 9 * WEEK + 150, 10 * WEEK + 700];
+    let is_out = |bucket| outages.iter().any(|from| (*from..from + 24).contains(&bucket));
+    let totals = totals(13, 11 * WEEK, |bucket| if is_out(bucket) { 0.0 } else { 300.0 });
+    assert_eq!(incidents(&made(&totals), &totals, 10 * WEEK..11 * WEEK).len(), 1);
+}
+
+#[test]
 fn on_the_first_day_only_silence_is_reported() {
     let totals = totals(5, 2 * BUCKETS_OF_DAY, |bucket| match bucket {
         0..100 => 90.0,
