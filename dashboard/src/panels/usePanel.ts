@@ -5,13 +5,20 @@ import type { Result } from "../api/answers/useAnswer";
 import { useView } from "../search/useView";
 import { comparedWith, endsNow, timeOf } from "../search/view";
 
-/** `ownCompare` is the panel's default comparison, used unless the page sets one. */
-export function usePanel(ownCompare?: string) {
-  const { view, tz, set, addFilter, removeFilter } = useView();
+/**
+ * The panel's own `compare` is used unless the page sets one. Its own `range` replaces the page's,
+ * for all of its queries.
+ */
+export function usePanel(
+  ofPanel: { compare?: string | undefined; range?: string | undefined } = {},
+) {
+  const { view: ofPage, tz, set, addFilter, removeFilter } = useView();
+  const { range } = ofPanel;
+  const view = range ? { ...ofPage, range, from: undefined, to: undefined } : ofPage;
   const [dropped, setDropped] = useState<string[]>([]);
   const all = view.filter ?? [];
   const filters = all.filter((f) => !dropped.includes(f));
-  const compare = view.compare ?? ownCompare;
+  const compare = view.compare ?? ofPanel.compare;
   const inView = (own: MetricQuery): MetricQuery => {
     const held = [...(own.filters ?? []), ...filters];
     return {

@@ -58,6 +58,7 @@ import {
   isEmpty,
   isOverTime,
   isSum,
+  keptAs,
   metricOf,
   pictureOf,
   type Question,
@@ -220,7 +221,7 @@ export function Explore() {
         {...behind.ofChart(
           sourcesOfSeries(asked, shown.series, total.data, parts.data),
           stepMs,
-          total.data.receipt,
+          total.data,
         )}
         pickSeries={(series) => {
           const group = groupOf(series.key);
@@ -343,7 +344,7 @@ export function Explore() {
         <KeepAsMetric
           answers={results}
           query={(!overTime ? groupsQuery : isGrouped ? seriesQuery : totalQuery)(question, tz)}
-          onKept={(metric) => set({ metric })}
+          onKept={(metric) => set(keptAs(question, metric))}
         />
         {rounded?.rounded ? (
           <p className="mt-2 text-xs text-warn" data-testid="rounded">

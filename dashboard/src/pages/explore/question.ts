@@ -109,6 +109,16 @@ export const nameInFormula = (name: string): string =>
 export const filtersOf = (q: Question): string[] => [
   ...new Set([...(q.only ?? []), ...(q.filter ?? [])]),
 ];
+/**
+ * Asks the metric that was made of a question. One of every event counts the names in its filter,
+ * and cannot be filtered by them.
+ */
+export function keptAs(q: Question, metric: string): Partial<Question> {
+  const [names, ...more] = filtersOf(q).filter((filter) => /^!?event:/.test(filter));
+  if (metricOf(q) !== "*" || !names || more.length) return { metric };
+  const rest = (filters?: string[]) => filters?.filter((filter) => filter !== names);
+  return { metric, only: rest(q.only), filter: rest(q.filter) };
+}
 export const metricOf = (q: Question) => q.metric ?? "*";
 /** Returns the names that the requested values have in an answer. */
 export const aggregatesOf = (q: Question) =>

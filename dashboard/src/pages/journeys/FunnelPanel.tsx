@@ -28,7 +28,7 @@ import { covered, earlierQuery, funnelQuery, isExpired } from "./question";
 /** Shows, per hour or day, how many people began and how many of them finished. */
 export default function FunnelPanel(props: Shown & { of: Asked }) {
   const { panel: shown, asked, of, actions } = props;
-  const panel = usePanel(asked.compare);
+  const panel = usePanel(asked);
   const behind = useEventsBehind(panel);
   const step = asked.step ?? (rangeMs(panel.view) > 8 * 86_400_000 ? "1d" : "1h");
   const ask = (question: Asked) =>
@@ -146,7 +146,7 @@ export default function FunnelPanel(props: Shown & { of: Asked }) {
                 note: "The chart counts people, by when they began. These are the events of that time.",
               })),
               stepMs,
-              funnel.data?.receipt,
+              funnel.data && { receipt: funnel.data.receipt },
             )}
           />
         ) : (

@@ -26,7 +26,7 @@ export default function Figure({
   of,
   actions,
 }: Shown & { of?: Asked | undefined }) {
-  const panel = usePanel(asked.compare);
+  const panel = usePanel(asked);
   const { groupBy: _, ...own } = queryOf(asked);
   const some = useAnswer(panel.inView(own));
   const all = useAnswer(panel.inView(of ? queryOf(of) : own), { enabled: Boolean(of) });
@@ -55,7 +55,7 @@ export default function Figure({
   return (
     <Panel
       title={titleOf(shown)}
-      hint={`${of ? `${inWords(asked)} as a share of ${inWords(of)}` : inWords(asked)}, ${spanOf(asked.range ? { range: asked.range } : panel.view, panel.tz)}`}
+      hint={`${of ? `${inWords(asked)} as a share of ${inWords(of)}` : inWords(asked)}, ${spanOf(panel.view, panel.tz)}`}
       answers={results}
       withoutFilters={panel.withoutFilters}
       tz={panel.tz}

@@ -86,7 +86,7 @@ export function Now({ panel: shown, asked, actions }: Shown) {
           {...behind.ofChart(
             sourcesOf("active", { ...asked, agg: [unit], range: "1h" }),
             MINUTE_MS,
-            hour.data?.receipt,
+            hour.data,
           )}
           isPartial={hour.data?.receipt.complete === false}
         />

@@ -42,13 +42,12 @@ const STEP_SAID: Record<string, string> = {
 
 /** Step by step: one line or bar for each value, or for each of the largest groups. */
 export function OverTime({ panel: shown, asked, actions }: Shown) {
-  const panel = usePanel(asked.compare);
+  const panel = usePanel(asked);
   const behind = useEventsBehind(panel);
   const groups = listOf(asked.group_by);
   const aggregate = aggregatesOf(asked)[0] ?? "count";
   const question: Question = questionSchema.parse({
     ...panel.view,
-    ...(asked.range ? { range: asked.range, from: undefined, to: undefined } : {}),
     compare: panel.view.compare ?? asked.compare,
     ...(asked.formula
       ? { formula: asked.formula, name: asked.name, unit: asked.unit }
@@ -137,7 +136,7 @@ export function OverTime({ panel: shown, asked, actions }: Shown) {
                 ],
               })}
           onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
-          {...behind.ofChart(sources, stepMs, total.data?.receipt)}
+          {...behind.ofChart(sources, stepMs, total.data)}
           pickSeries={(s) => filterOf(s.key)}
         />
       </PanelBody>

@@ -26,7 +26,7 @@ const LISTED_MAX = 100;
  * counts, or of all groups together.
  */
 export function Ranked({ panel: shown, asked, of, actions }: Shown & { of?: Asked | undefined }) {
-  const panel = usePanel(asked.compare);
+  const panel = usePanel(asked);
   const behind = useEventsBehind(panel);
   const aggregates = aggregatesOf(asked);
   const aggregate = aggregates[0] ?? "count";

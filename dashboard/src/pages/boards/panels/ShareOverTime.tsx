@@ -54,7 +54,7 @@ const digitsOf = (value: number | null) => (value !== null && value < 0.1 ? 2 : 
 
 /** Shows one number divided by another per step; the bar version shows both numbers. */
 export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of: Asked }) {
-  const panel = usePanel(asked.compare);
+  const panel = usePanel(asked);
   const behind = useEventsBehind(panel);
   const isBars = shown.picture === "bar";
   // A minute has plenty of events overall, but so few of any one kind that their share is noisy.
@@ -234,7 +234,7 @@ export function ShareOverTime({ panel: shown, asked, of, actions }: Shown & { of
             isPartial={shownTogether.state === "held" || whole?.receipt.complete === false}
             format={(value, s) => (isBars && s.key !== "rate" ? number(value) : percent(value, 2))}
             onPick={(time) => panel.set(zoomOf(time, stepMs, panel.tz))}
-            {...behind.ofChart(sources, stepMs, whole?.receipt)}
+            {...behind.ofChart(sources, stepMs, whole)}
           />
         )}
       </PanelBody>

@@ -3,7 +3,7 @@ import { describe, expect, it } from "vitest";
 import type { Asked } from "../../../../api/dashboards";
 import { groupSeries, totalSeries } from "../../../explore/question";
 import { sourcesOf, sourcesOfSeries } from "./sources";
-import { noteBehind, spanBehind } from "./span";
+import { noteBehind, spanBehind, stepAt } from "./span";
 
 const today = (time: string) => `2026-03-02T${time}:00.000Z`;
 const yesterday = (time: string) => `2026-03-01T${time}:00.000Z`;
@@ -63,6 +63,16 @@ describe("the events behind a click", () => {
     const source = { key: "", label: "", query: { metric: "buy" }, comparedIn };
     const step = { startMs: Date.parse(today("00:00")), stepMs: 86_400_000 };
     expect(spanBehind({ sources: [source], step }, source, "UTC")).toEqual({ from, to });
+  });
+
+  it("are those that a step covers, where only days in UTC are left", () => {
+    const covers = { from: "2026-02-02T00:00:00.000Z", to: "2026-02-03T00:00:00.000Z" };
+    const time = "2026-02-01T18:15:00Z";
+    const step = stepAt(Date.parse(time), 86_400_000, [{ time, values, covers }]);
+    const source = { key: "", label: "", query: { metric: "buy" } };
+    expect(spanBehind({ sources: [source], step }, source, "Asia/Kathmandu")).toEqual(covers);
+    const read = { ...covers, other_share: 0.5 };
+    expect(noteBehind({ sources: [source], read }, source)).toContain("budget");
   });
 
   it("begin with the range for a running total", () => {

@@ -19,7 +19,7 @@ export interface Source {
   comparedIn?: Answer;
 }
 
-const BEYOND_BUDGET =
+export const BEYOND_BUDGET =
   "Events beyond the metric's budget are counted as __other__, but listed under their own values.";
 
 const isBeyondBudget = (group: Row["group"]) => Object.values(group ?? {}).includes("__other__");

@@ -1,10 +1,11 @@
 // Opens the events behind a panel's point, bar or row, over the page, which stays as it is.
+import type { Row } from "@tallymesh/react";
 import { lazy, Suspense, useState } from "react";
 import { isShown } from "../../../../api/client/session";
 import type { ChartProps } from "../../../../charts/model";
 import type { PanelView } from "../../../../panels/usePanel";
 import type { Source } from "./sources";
-import type { Behind } from "./span";
+import { type Behind, stepAt } from "./span";
 
 const EventsDialog = lazy(() => import("./EventsDialog"));
 
@@ -22,15 +23,15 @@ export function useEventsBehind(panel: PanelView) {
   const ofChart = (
     sources: Source[],
     stepMs: number,
-    read: Behind["read"],
+    answer: { receipt: Behind["read"]; data?: Row[] } | undefined,
   ): Pick<ChartProps, "onEvents"> =>
     open
       ? {
           onEvents: (startMs, series) =>
             open(sources, {
               key: series?.key,
-              step: startMs === undefined ? undefined : { startMs, stepMs },
-              read,
+              step: startMs === undefined ? undefined : stepAt(startMs, stepMs, answer?.data),
+              read: answer?.receipt,
             }),
         }
       : {};
