@@ -1,5 +1,6 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS};
@@ -201,6 +202,27 @@ fn changes_from_and_to_nothing_are_judged() {
     // A quiet hour, by chance, must not make the next one a rise.
     let is_quiet = |ms: i64| ms / HOUR_MS == NOW_MS / HOUR_MS - 2;
     assert_ne!(judged("rose > 20% hour", &|ms| if is_quiet(ms) { 8.0 } else { 60.0 }), Holds);
+}
+
+#[test]
+fn steady_events_in_bursts_hardly_ever_count_as_a_change() {
+    const HOURS: u64 = 20 * 168;
+    let terms = terms(json!({"when": "changed > 20% hour"}));
+    for sessions in [3, 12, 75] {
+        // Each second may begin a session, which has four events.
+        let begins = |second: &u64| xxh3_64(&second.to_le_bytes()) % 3_600 < sessions;
+        let of_hour =
+            |hour: u64| 4.0 * (hour * 3_600..(hour + 1) * 3_600).filter(begins).count() as f64;
+        let hours = Vec::from_iter((0..HOURS).map(of_hour));
+        let holds = |end: &usize| {
+            let at = |ago_ms: i64| end - (ago_ms / HOUR_MS) as usize;
+            let read = |look: Look| seen(hours[at(look.from_ms)..at(look.to_ms)].iter().sum());
+            terms.judge(&Vec::from_iter(terms.looks().into_iter().map(read))).verdict
+                == Verdict::Holds
+        };
+        let alarms = (2 * 168..hours.len()).filter(holds).count();
+        assert!(alarms <= 2, "{alarms} false alarms with {sessions} sessions an hour");
+    }
 }
 
 #[test]
