@@ -179,6 +179,7 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::super::MetaCommand;
+    use super::super::audit::{Author, with_audit_entry};
     use super::super::tenants::TenantRecord;
     use super::text::NewKey;
     use super::*;
@@ -204,6 +205,10 @@ mod tests {
         let keys = (0..KEYS_MAX / 4 * 3).map(|id| (id.to_string(), greedy.clone()));
         let state = MetaState { keys: Arc::new(keys.collect()), ..MetaState::default() };
         assert!(!state.has_room_for_key(&greedy.tenant, 8));
+        let (id, record) = ("more".to_owned(), greedy.clone());
+        let add = MetaCommand::AddKey { id, record, at_ms: 8, ends: None };
+        let proposed = with_audit_entry(&state, add, &Author::default(), 8);
+        assert!(proposed.is_err_and(|why| why.contains("its share")));
         assert!(state.has_room_for_key(&greedy.tenant, 9), "they have expired");
         assert!(state.has_room_for_key(&Tenant::new("modest"), 8));
     }
