@@ -192,6 +192,7 @@ async fn a_key_that_is_revoked_opens_nothing_and_ends_what_is_open() {
         (&log["whole"], &log["data"][2]["entry"]["key"]),
         (&json!(true), &json!(&admin[5..13]))
     );
+    assert_eq!(log["data"][2]["entry"]["tenant"], "default");
     assert!(!log.to_string().contains(&admin) && !log.to_string().contains("digest"));
 }
 

@@ -94,5 +94,9 @@ pub const FORMAT_RECOVERY: u16 = 31;
 /// 32: event ids do not age during outages. Only switched on if all members run a build that
 /// supports it.
 pub const FORMAT_OUTAGES: u16 = 32;
+/// 33: a web page cannot take a server's room in a profile, nor one tenant the others' in the audit
+/// log and among earlier documents. What has expired is recorded for a tenant and a metric together.
+/// Only if all members run a build that does so.
+pub const FORMAT_SHARES: u16 = 33;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_OUTAGES;
+pub const FORMAT: u16 = FORMAT_SHARES;

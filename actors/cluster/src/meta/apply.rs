@@ -128,7 +128,7 @@ impl MetaState {
                     return Err("an audited command contains another one".to_owned());
                 }
                 self.noting_earlier(&entry, |state| state.apply_one(*command))?;
-                self.audit.push(&entry);
+                self.record(&entry);
                 Ok(())
             }
             MetaCommand::Spread { place, spread } => self.spread(place, spread),

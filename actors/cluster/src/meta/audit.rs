@@ -2,6 +2,8 @@
 //! asked for. Entries form a hash chain, so that removing or altering one invalidates all later
 //! ones.
 
+mod spared;
+
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use sha2::{Digest, Sha256};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::log_format::{
     FORMAT_DOCUMENTS, FORMAT_HOT, FORMAT_INTAKE, FORMAT_KEYS, FORMAT_PROFILES, FORMAT_RECOVERY,
+    FORMAT_SHARES,
 };
 use tallymesh_protocol::time::rfc3339;
 
@@ -20,6 +23,7 @@ use super::documents::{DocumentChange, LOSSES};
 use super::keys::KeyRecord;
 use super::keys::text::{hex, unhex};
 use super::{MemberState, MetaCommand, MetaState};
+pub use spared::{SparedEntries, SparedEntry};
 
 /// Maximum number of entries kept, and maximum total size of their texts in bytes: every copy of
 /// the metadata contains them. To keep a longer history, export the entries before they are
@@ -86,15 +90,29 @@ pub struct AuditLog {
     /// The retained entries, oldest first.
     pub entries: VecDeque<AuditEntry>,
     pub total: u64,
-    /// The hash of the last entry that was dropped.
+    /// The hash of the entry before the first of `entries`.
     pub before: EntryHash,
+    #[serde(default, skip_serializing_if = "SparedEntries::is_empty")]
+    pub spared: SparedEntries,
+}
+
+impl MetaState {
+    /// Appends an entry to the audit log.
+    pub(super) fn record(&mut self, text: &str) {
+        let left = self.audit.push(text);
+        if self.all_read(FORMAT_SHARES) {
+            self.audit.spared.extend(left);
+        }
+    }
 }
 
 impl AuditLog {
-    pub(super) fn push(&mut self, text: &str) {
+    /// Appends an entry, and returns those that have to make room for it.
+    fn push(&mut self, text: &str) -> Vec<SparedEntry> {
+        let mut left = Vec::new();
         if self.entries.back().is_some_and(|last| *last.text == *text) {
             // This is a retry of a proposal whose outcome was unknown.
-            return;
+            return left;
         }
         let previous = self.entries.back().map_or(self.before, |last| last.hash);
         self.entries.push_back(AuditEntry { hash: next(previous, text), text: text.into() });
@@ -103,8 +121,10 @@ impl AuditLog {
         while self.entries.len() > ENTRIES_MAX || bytes > BYTES_MAX {
             let Some(oldest) = self.entries.pop_front() else { break };
             bytes -= oldest.text.len();
-            self.before = oldest.hash;
+            let before = std::mem::replace(&mut self.before, oldest.hash);
+            left.push(SparedEntry::new(self.total - self.entries.len() as u64, before, oldest));
         }
+        left
     }
 
     /// Whether the change with this entry was committed, judging by the retained entries.
@@ -123,21 +143,21 @@ impl AuditLog {
             let ids = key.into_iter().chain(entry[LINKS_ENDED].as_array().into_iter().flatten());
             Some(Vec::from_iter(ids.filter_map(|id| Some((id.as_str()?.to_owned(), at_ms)))))
         };
-        self.entries
-            .iter()
+        (self.spared.iter().map(|spared| &spared.entry).chain(&self.entries))
             .map(|entry| &*entry.text)
             .filter(may_revoke)
             .filter_map(revoked)
             .flatten()
     }
 
-    /// Whether the hash chain is unbroken.
+    /// Whether the hash chain is unbroken, and every spared entry matches its hash.
     pub fn is_whole(&self) -> bool {
         let mut previous = self.before;
-        self.entries.iter().all(|entry| {
+        let is_chained = self.entries.iter().all(|entry| {
             previous = next(previous, &entry.text);
             previous == entry.hash
-        })
+        });
+        is_chained && self.spared.iter().all(|of| next(of.before, &of.entry.text) == of.entry.hash)
     }
 }
 
@@ -240,6 +260,7 @@ pub fn with_audit_entry(
     let mut entry = json!({
         "time": rfc3339(at_ms),
         "key": by.key,
+        "tenant": by.key.as_ref().and_then(|id| state.keys.get(id)).map(|key| &key.tenant),
         "address": by.address,
         "action": subject.action,
         "object": subject.object,

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
-use tallymesh_protocol::log_format::{FORMAT_LOST, FORMAT_PROGRESS};
+use tallymesh_protocol::log_format::{FORMAT_LOST, FORMAT_PROGRESS, FORMAT_SHARES};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
@@ -44,6 +44,9 @@ const SENT_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 const ORDERS_BYTES: usize = 10 << 20;
 /// While the other documents take more bytes than this, their oldest versions are dropped.
 const TRIMMED_BYTES_MAX: usize = 12 << 20;
+/// Bytes of earlier versions that stay nonetheless, so that one tenant's many documents do not cost
+/// the others all of theirs.
+const SPARED_BYTES: usize = 1 << 20;
 /// Maximum number of earlier versions kept per document, and maximum size of their texts in bytes.
 pub const EARLIER_MAX: usize = 50;
 const EARLIER_BYTES_MAX: usize = 512 << 10;
@@ -191,27 +194,35 @@ impl Documents {
         rest
     }
 
-    /// Drops the oldest earlier versions, of whichever document, down to [`TRIMMED_BYTES_MAX`].
-    fn trim(&mut self) {
+    /// Drops the oldest earlier versions, down to [`TRIMMED_BYTES_MAX`]. With `by_tenant`, they are
+    /// those of the tenant that has the most, and [`SPARED_BYTES`] stay.
+    fn trim(&mut self, by_tenant: bool) {
         let before = self.without_orders();
         let Some(mut excess) = before.bytes().checked_sub(TRIMMED_BYTES_MAX) else { return };
-        let mut versions = Vec::new();
+        let mut shares = BTreeMap::<_, (usize, Vec<_>)>::new();
         for (tenant, kinds) in before.0.iter() {
+            let (bytes, versions) = shares.entry(by_tenant.then_some(tenant)).or_default();
             for (kind, named) in kinds {
                 for (name, document) in named.iter() {
+                    *bytes += document.bytes() - document.newest.body.len();
                     versions
                         .extend(document.earlier.iter().map(|of| (of.at_ms, tenant, kind, name)));
                 }
             }
         }
-        versions.sort_unstable();
-        for (_, tenant, kind, name) in versions {
-            if excess == 0 {
-                return;
-            }
+        if by_tenant {
+            let earlier: usize = shares.values().map(|(bytes, _)| bytes).sum();
+            excess = excess.min(earlier.saturating_sub(SPARED_BYTES));
+        }
+        shares.values_mut().for_each(|(_, versions)| versions.sort_unstable_by(|a, b| b.cmp(a)));
+        while excess > 0
+            && let Some((bytes, versions)) = shares.values_mut().max_by_key(|(bytes, _)| *bytes)
+            && let Some((_, tenant, kind, name)) = versions.pop()
+        {
             let document = self.named(tenant, kind).get_mut(name);
             let dropped = document.and_then(|document| Arc::make_mut(document).earlier.pop_back());
-            excess = excess.saturating_sub(dropped.map_or(0, |written| written.body.len()));
+            let freed = dropped.map_or(0, |written| written.body.len());
+            (*bytes, excess) = (*bytes - freed, excess.saturating_sub(freed));
         }
     }
 
@@ -291,7 +302,7 @@ impl MetaState {
         if may_drop {
             // The versions that older builds have kept may take all the room.
             documents.drop_earlier(REPLAYS);
-            documents.trim();
+            documents.trim(self.all_read(FORMAT_SHARES));
         }
         if documents.bytes() + body.len() > DOCUMENTS_BYTES_MAX {
             return Err(format!(
@@ -525,6 +536,27 @@ mod tests {
         let earlier = |name| Some(state.documents.get("default", DASHBOARDS, name)?.earlier.len());
         assert_eq!([earlier("00"), earlier("39")], [Some(0), Some(2)]);
         assert_eq!(state.documents.bytes(), TRIMMED_BYTES_MAX + DOCUMENT_BYTES_MAX);
+    }
+
+    #[test]
+    fn one_tenant_does_not_cost_another_its_earlier_versions() {
+        let (mut state, greedy) = (state(), Tenant::new("greedy"));
+        state.tenants.insert(greedy.clone(), TenantRecord::new(&mut StdRng::seed_from_u64(3)));
+        (0..3).for_each(|from| state.apply(put("a", from, &from.to_string())).expect("saved"));
+        let long = "x".repeat(DOCUMENT_BYTES_MAX);
+        // Its newest versions alone take more than the limit.
+        for step in 0..2 * (TRIMMED_BYTES_MAX / DOCUMENT_BYTES_MAX + 4) as u64 {
+            let MetaCommand::Document(change) = put(&(step / 2).to_string(), step % 2, &long)
+            else {
+                unreachable!("it makes a document")
+            };
+            let change = DocumentChange { tenant: greedy.clone(), at_ms: 6, ..change };
+            state.change_document(change).expect("saved");
+        }
+        let earlier = |tenant| -> usize {
+            state.documents.of(tenant, DASHBOARDS).map(|(_, of)| of.earlier.len()).sum()
+        };
+        assert_eq!([earlier("default"), earlier("greedy")], [2, SPARED_BYTES / DOCUMENT_BYTES_MAX]);
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl MetaState {
             "before": before,
             "after": cluster_id
         });
-        self.audit.push(&entry.to_string());
+        self.record(&entry.to_string());
         self.replication = self.copies();
         self
     }

@@ -712,7 +712,7 @@ export interface paths {
         /**
          * Get the audit log
          * @description Returns changes to keys, tenants, metrics, settings and shard placement, and who made them. Use
-         *     `format=ndjson` to export one entry per line.
+         *     `format=ndjson` to export the entries of `data`, one per line.
          */
         get: operations["get_audit_log"];
         put?: never;
@@ -2840,8 +2840,13 @@ export interface components {
         AuditLog: {
             /** @description Hash of the entry that precedes the first one in `data`. */
             before: string;
-            /** @description The entries, oldest first. Older entries are eventually deleted. */
+            /** @description The newest entries, oldest first, with no gaps. */
             data: components["schemas"]["Entry"][];
+            /**
+             * @description Older entries, oldest first, up to 512 KiB. Each tenant has a share for its changes of
+             *     documents and one for all others, and the largest share loses its oldest entry first.
+             */
+            spared: components["schemas"]["SparedEntry"][];
             /**
              * Format: int64
              * @description Total number of entries ever written.
@@ -3795,16 +3800,16 @@ export interface components {
         /** @description An entry of the audit log. */
         Entry: {
             /**
-             * @description The change, with its time, key and client address, the action, the changed object, and its
-             *     values before and after:
-             *     `{"time", "key", "address", "action", "object", "before", "after"}`.
+             * @description The change, with its time, the author's key, tenant and address, the action, the changed
+             *     object, and its values before and after:
+             *     `{"time", "key", "tenant", "address", "action", "object", "before", "after"}`.
              */
             entry: Record<string, never>;
             /** @description SHA-256 of the previous `hash` (as text) and the text of `entry`. */
             hash: string;
             /**
              * Format: int64
-             * @description Sequence number of the entry, starting at 1, with no gaps.
+             * @description Sequence number of the entry, starting at 1.
              */
             number: number;
         };
@@ -5734,7 +5739,8 @@ export interface components {
             fate: components["schemas"]["ShardFate"];
             /**
              * Format: date-time
-             * @description How far back the late events are dated that were arriving then. Null if none were.
+             * @description How far back the late events are dated that were arriving then. Null if none were. It is
+             *     1970-01-01 if the copy is too far behind to know.
              */
             late_from: string | null;
             /**
@@ -6446,6 +6452,20 @@ export interface components {
         /** @description Silences. */
         Silences: {
             data: components["schemas"]["Silence"][];
+        };
+        /** @description An older entry of the audit log, whose neighbours may have been deleted. */
+        SparedEntry: {
+            /** @description Hash of the entry that preceded it. */
+            before: string;
+            /** @description The change, as in `data`. */
+            entry: Record<string, never>;
+            /** @description SHA-256 of `before` (as text) and the text of `entry`. */
+            hash: string;
+            /**
+             * Format: int64
+             * @description Sequence number of the entry, starting at 1.
+             */
+            number: number;
         };
         SqlAnswer: {
             /** @description The columns, in order. */

@@ -27,22 +27,39 @@ pub fn router() -> OpenApiRouter<AppState> {
 /// An entry of the audit log.
 #[derive(Serialize, ToSchema)]
 struct Entry {
-    /// Sequence number of the entry, starting at 1, with no gaps.
+    /// Sequence number of the entry, starting at 1.
     number: u64,
-    /// The change, with its time, key and client address, the action, the changed object, and its
-    /// values before and after:
-    /// `{"time", "key", "address", "action", "object", "before", "after"}`.
+    /// The change, with its time, the author's key, tenant and address, the action, the changed
+    /// object, and its values before and after:
+    /// `{"time", "key", "tenant", "address", "action", "object", "before", "after"}`.
     #[schema(value_type = Object)]
     entry: Box<RawValue>,
     /// SHA-256 of the previous `hash` (as text) and the text of `entry`.
     hash: String,
 }
 
+/// An older entry of the audit log, whose neighbours may have been deleted.
+#[derive(Serialize, ToSchema)]
+struct SparedEntry {
+    /// Sequence number of the entry, starting at 1.
+    number: u64,
+    /// The change, as in `data`.
+    #[schema(value_type = Object)]
+    entry: Box<RawValue>,
+    /// Hash of the entry that preceded it.
+    before: String,
+    /// SHA-256 of `before` (as text) and the text of `entry`.
+    hash: String,
+}
+
 /// The newest entries of the audit log.
 #[derive(Serialize, ToSchema)]
 struct AuditLog {
-    /// The entries, oldest first. Older entries are eventually deleted.
+    /// The newest entries, oldest first, with no gaps.
     data: Vec<Entry>,
+    /// Older entries, oldest first, up to 512 KiB. Each tenant has a share for its changes of
+    /// documents and one for all others, and the largest share loses its oldest entry first.
+    spared: Vec<SparedEntry>,
     /// Total number of entries ever written.
     total: u64,
     /// Hash of the entry that precedes the first one in `data`.
@@ -54,7 +71,7 @@ struct AuditLog {
 /// Get the audit log
 ///
 /// Returns changes to keys, tenants, metrics, settings and shard placement, and who made them. Use
-/// `format=ndjson` to export one entry per line.
+/// `format=ndjson` to export the entries of `data`, one per line.
 #[utoipa::path(
     get,
     path = "/v1/audit-log",
@@ -101,8 +118,13 @@ async fn get_log(State(app): State<AppState>, uri: Uri) -> Result<Response, Http
         Some(Entry { number, entry: text, hash: entry.hash.to_string() })
     };
     let data = (first..).zip(&log.entries).filter_map(entry).collect();
+    let spared = log.spared.iter().filter_map(|spared| {
+        let Entry { number, entry, hash } = entry((spared.number, &spared.entry))?;
+        Some(SparedEntry { number, entry, before: spared.before.to_string(), hash })
+    });
     Ok(json(&AuditLog {
         data,
+        spared: spared.collect(),
         total: log.total,
         before: log.before.to_string(),
         whole: log.is_whole(),

@@ -114,7 +114,8 @@ struct RecoveredShard {
     /// or one to which nothing was ever written.
     #[schema(required, format = DateTime)]
     as_of: Option<String>,
-    /// How far back the late events are dated that were arriving then. Null if none were.
+    /// How far back the late events are dated that were arriving then. Null if none were. It is
+    /// 1970-01-01 if the copy is too far behind to know.
     #[schema(required, format = DateTime)]
     late_from: Option<String>,
     /// Replicas on surviving nodes that have stopped: the reason, by node name.
