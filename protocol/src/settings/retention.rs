@@ -15,6 +15,8 @@ use crate::time::Grain;
 
 /// The retention value that means "keep forever".
 pub const FOREVER: u64 = u64::MAX;
+/// Maximum number of [`OwnWhole::pairs`]. Beyond it, answers err towards incomplete.
+const PAIRS_MAX: usize = 4_000;
 
 /// Retention periods in milliseconds. Windows expire by event time, raw events by arrival time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,6 +175,10 @@ impl OwnRetention {
 pub struct OwnWhole {
     metrics: BTreeMap<String, WholeSince>,
     tenants: BTreeMap<String, WholeSince>,
+    /// By tenant and metric, the times that are not the later of theirs. A metric's override can
+    /// lift a tenant's shorter one, and a tenant's can have kept what others have lost.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pairs: BTreeMap<String, BTreeMap<String, WholeSince>>,
 }
 
 impl OwnWhole {
@@ -187,29 +193,48 @@ impl OwnWhole {
 
     /// Records a change of the overrides at `now_ms`. `others` are the times from which data
     /// without an override has been complete so far; `settings` are the settings of any one shard.
+    /// `with_pairs` is false while some member's build does not record them.
     pub fn change(
         &mut self,
-        before: &OwnRetention,
-        after: &OwnRetention,
+        [before, after]: [&OwnRetention; 2],
         others: WholeSince,
         settings: &ShardSettings,
         now_ms: i64,
+        with_pairs: bool,
     ) {
-        let changed = |whole: &mut WholeSince, of: &dyn Fn(&OwnRetention) -> Times| {
-            let settings_of = |own: &OwnRetention| of(own).put_into(settings.clone());
-            *whole = whole.changed(&settings_of(before), &settings_of(after), now_ms);
+        let known = self.clone();
+        let changed = |tenant: &str, metric: &str| {
+            let settings_of =
+                |own: &OwnRetention| own.of(tenant, metric).put_into(settings.clone());
+            let whole = known.of(others, tenant, metric);
+            whole.changed(&settings_of(before), &settings_of(after), now_ms)
         };
-        for name in before.metrics.keys().chain(after.metrics.keys()) {
-            self.metrics.entry(name.clone()).or_insert(others);
+        let metrics = known.metrics.keys().chain(before.metrics.keys()).chain(after.metrics.keys());
+        let tenants = known.tenants.keys().chain(before.tenants.keys()).chain(after.tenants.keys());
+        self.metrics = metrics.map(|name| (name.clone(), changed("", name))).collect();
+        self.tenants = tenants.map(|name| (name.clone(), changed(name, ""))).collect();
+        self.pairs.clear();
+        if !with_pairs && known.pairs.is_empty() {
+            return;
         }
-        for name in before.tenants.keys().chain(after.tenants.keys()) {
-            self.tenants.entry(name.clone()).or_insert(others);
+        let mut room = PAIRS_MAX;
+        for (tenant, of_tenant) in &mut self.tenants {
+            for (metric, of_metric) in &self.metrics {
+                let (exact, later) = (changed(tenant, metric), of_tenant.and(of_metric));
+                if exact != later && room > 0 {
+                    room -= 1;
+                    self.pairs.entry(tenant.clone()).or_default().insert(metric.clone(), exact);
+                } else if later.and(&exact) != later {
+                    *of_tenant = of_tenant.and(&exact);
+                }
+            }
         }
-        self.metrics.iter_mut().for_each(|(name, whole)| changed(whole, &|own| own.of("", name)));
-        self.tenants.iter_mut().for_each(|(name, whole)| changed(whole, &|own| own.of(name, "")));
     }
 
     fn of(&self, others: WholeSince, tenant: &str, metric: &str) -> WholeSince {
+        if let Some(exact) = self.pairs.get(tenant).and_then(|metrics| metrics.get(metric)) {
+            return *exact;
+        }
         match (self.metrics.get(metric), self.tenants.get(tenant)) {
             (None, None) => others,
             (Some(own), None) | (None, Some(own)) => *own,
@@ -230,10 +255,8 @@ pub fn retention_of(
     metric: &str,
 ) -> Retention {
     let (times, since) = if metric == "*" {
-        let all = whole
-            .metrics
-            .values()
-            .fold(whole.of(others, tenant, "").and(&others), |since, own| since.and(own));
+        let each = whole.metrics().map(|metric| whole.of(others, tenant, metric));
+        let all = each.fold(whole.of(others, tenant, ""), |since, own| since.and(&own));
         (own.least_of(tenant), all)
     } else {
         (own.of(tenant, metric), whole.of(others, tenant, metric))
@@ -275,6 +298,9 @@ impl Retention {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
     const DAY: u64 = 86_400_000;
@@ -326,9 +352,8 @@ mod tests {
         );
     }
 
-    #[test]
-    fn data_deleted_by_a_shorter_retention_is_missing_only_for_that_metric() {
-        let settings = ShardSettings {
+    fn plain() -> ShardSettings {
+        ShardSettings {
             lateness_ms: 0,
             dedup_horizon_ms: 0,
             retention_minute_ms: None,
@@ -341,15 +366,80 @@ mod tests {
             cardinality: None,
             last_by_value: false,
             id_aging: Default::default(),
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn each_metric_of_each_tenant_is_whole_since_its_own_last_raise(
+            steps in vec((0..5, 0..2usize, any::<[Option<u8>; 3]>()), 0..12)
+        ) {
+            let (tenants, metrics) = (["a", "b", "c"], ["x", "y", "z"]);
+            let mut own = OwnRetention { others: times(20, 80, 160), ..OwnRetention::default() };
+            let (mut whole, mut others) = (OwnWhole::default(), WholeSince::ALWAYS);
+            let mut expected = [[WholeSince::ALWAYS; 3]; 3];
+            for (step, (kind, at, days)) in (30..).zip(steps) {
+                let (before, now_ms) = (own.clone(), (10 * step * DAY) as i64);
+                let [minute, hour, day] = days.map(|days| Some(u64::from(days?) * DAY));
+                let new = OwnTimes { minute, hour, day, raw: None };
+                match kind {
+                    0 => own.others = own.others.with(&new),
+                    1 => _ = own.metrics.insert(metrics[at].to_owned(), new),
+                    2 => _ = own.tenants.insert(tenants[at].to_owned(), new),
+                    3 => _ = own.metrics.remove(metrics[at]),
+                    _ => _ = own.tenants.remove(tenants[at]),
+                }
+                let changed = |since: WholeSince, tenant, metric| {
+                    let of = |own: &OwnRetention| own.of(tenant, metric).put_into(plain());
+                    since.changed(&of(&before), &of(&own), now_ms)
+                };
+                whole.change([&before, &own], others, &plain(), now_ms, true);
+                others = changed(others, "", "");
+                for (tenant, row) in tenants.into_iter().zip(&mut expected) {
+                    let found = |metric| {
+                        retention_of(&own, &whole, others, &WholeSince::ALWAYS, tenant, metric)
+                            .whole_since
+                    };
+                    for (metric, since) in metrics.into_iter().zip(&mut *row) {
+                        *since = changed(*since, tenant, metric);
+                        prop_assert_eq!(found(metric), *since, "{}, {}", tenant, metric);
+                    }
+                    prop_assert_eq!(found("*"), row[0].and(&row[1]).and(&row[2]));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn with_too_many_pairs_nothing_deleted_is_taken_for_whole() {
+        let all = |days: u64| {
+            let own = OwnTimes { day: Some(days * DAY), ..OwnTimes::default() };
+            BTreeMap::from_iter((0..70).map(|name| (name.to_string(), own)))
         };
+        let before =
+            OwnRetention { others: times(9, 9, 900), tenants: all(30), ..OwnRetention::default() };
+        let (after, mut whole) =
+            (OwnRetention { metrics: all(900), ..before.clone() }, OwnWhole::default());
+        whole.change([&before, &after], WholeSince::ALWAYS, &plain(), (100 * DAY) as i64, true);
+        assert_eq!(whole.pairs.values().map(BTreeMap::len).sum::<usize>(), PAIRS_MAX);
+        for (tenant, metric) in after.tenants.keys().zip(after.metrics.keys()) {
+            assert_eq!(
+                whole.of(WholeSince::ALWAYS, tenant, metric).day_ms,
+                Some((70 * DAY) as i64)
+            );
+        }
+    }
+
+    #[test]
+    fn data_deleted_by_a_shorter_retention_is_missing_only_for_that_metric() {
         let (none, short) = (
             OwnRetention { others: times(90, 700, 2_000), ..OwnRetention::default() },
             own("debug", OwnTimes { minute: Some(7 * DAY), ..OwnTimes::default() }),
         );
         let mut whole = OwnWhole::default();
         let day = |day: u64| (day * DAY) as i64;
-        whole.change(&none, &short, WholeSince::ALWAYS, &settings, day(1_000));
-        whole.change(&short, &none, WholeSince::ALWAYS, &settings, day(1_100));
+        whole.change([&none, &short], WholeSince::ALWAYS, &plain(), day(1_000), true);
+        whole.change([&short, &none], WholeSince::ALWAYS, &plain(), day(1_100), true);
         let since = |metric: &str| {
             retention_of(&none, &whole, WholeSince::ALWAYS, &WholeSince::ALWAYS, "default", metric)
                 .whole_since

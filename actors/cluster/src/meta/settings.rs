@@ -5,7 +5,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::cardinality::CardinalityBudget;
 use tallymesh_protocol::hot::HotSettings;
-use tallymesh_protocol::log_format::{FORMAT_JOURNEYS, FORMAT_OWN_RETENTION, FORMAT_RAW};
+use tallymesh_protocol::log_format::{
+    FORMAT_JOURNEYS, FORMAT_OWN_RETENTION, FORMAT_RAW, FORMAT_SHARES,
+};
 use tallymesh_protocol::retention::{OwnRetention, Times};
 use tallymesh_protocol::sampling::Sampling;
 use tallymesh_protocol::shard_settings::{JourneySettings, ShardSettings};
@@ -177,7 +179,8 @@ impl MetaState {
         let others = self.whole_since;
         // Only the retention times matter here.
         let plain = ShardSettings { definitions: Vec::new(), ..settings.clone() };
-        self.own_whole.change(before, &after, others, &plain, at_ms);
+        let with_pairs = self.all_read(FORMAT_SHARES);
+        self.own_whole.change([before, &after], others, &plain, at_ms, with_pairs);
         self.whole_since = others.changed(
             &before.others.put_into(plain.clone()),
             &after.others.put_into(plain),
