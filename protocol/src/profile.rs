@@ -14,7 +14,7 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use changes::{ChangesBuilder, ProfileChanges, is_changes};
+pub use changes::{ChangesBuilder, ProfileChanges, is_changes, lets_pages_give_way};
 pub use client::{ClientChange, items};
 
 use crate::limits::{PROFILE_BYTES_MAX, PROFILE_PROPERTIES_MAX};
@@ -141,7 +141,8 @@ impl Profile {
     }
 
     /// Applies a change to a profile. Returns `None` if the change has no effect. `now_ms` is the
-    /// log time; later timestamps in the change are clamped to it.
+    /// log time; later timestamps in the change are clamped to it. With `pages_give_way`, what web
+    /// pages have said is dropped where it would take the room of what a server says.
     ///
     /// # Errors
     /// [`ProfileFull`]. No part of the change is applied then.
@@ -149,6 +150,7 @@ impl Profile {
         known: Option<&Self>,
         change: &[u8],
         now_ms: i64,
+        pages_give_way: bool,
     ) -> Result<Option<Self>, ProfileFull> {
         let mut all: Vec<Property<'_>> = known.into_iter().flat_map(Self::properties).collect();
         for sent in properties(change) {
@@ -173,23 +175,49 @@ impl Profile {
                 Err(at) => all.insert(at, new),
             }
         }
+        let fitted = |all: &[Property<'_>]| Self::within_limits(all, now_ms, pages_give_way);
+        let mut merged = fitted(&all);
+        if merged.is_err() && pages_give_way && properties(change).all(|sent| !sent.is_of_page) {
+            fitted(&Vec::from_iter(all.iter().copied().filter(|kept| !kept.is_of_page)))?;
+            // A page may have left many more removals than values.
+            all.retain(|kept| !kept.is_of_page || kept.value != Value::Removed);
+            merged = fitted(&all);
+            while merged.is_err()
+                && let Some(oldest) = (0..all.len())
+                    .filter(|at| all[*at].is_of_page)
+                    .min_by_key(|at| all[*at].said_ms)
+            {
+                all.remove(oldest);
+                merged = fitted(&all);
+            }
+        }
+        let merged = merged?;
+        let is_empty = merged.properties().next().is_none();
+        Ok((!is_empty && known != Some(&merged)).then_some(merged))
+    }
+
+    /// Encodes properties, without the removals that are too old or too many.
+    fn within_limits(
+        all: &[Property<'_>],
+        now_ms: i64,
+        pages_give_way: bool,
+    ) -> Result<Self, ProfileFull> {
         let values = all.iter().filter(|property| property.value != Value::Removed).count();
         if values > PROFILE_PROPERTIES_MAX {
             return Err(ProfileFull::Properties);
         }
-        if values > 0 {
-            let has_room = all.len() <= PROFILE_PROPERTIES_MAX;
-            let may_be_late = |property: &Property<'_>| {
-                now_ms.saturating_sub(property.said_ms) < MARK_MS
-                    && (has_room || property.name == FORGOTTEN)
-            };
-            all.retain(|property| property.value != Value::Removed || may_be_late(property));
-        }
-        let merged = Self::of(&all);
-        if all.is_empty() || known == Some(&merged) {
-            return Ok(None);
-        }
-        if merged.0.len() > PROFILE_BYTES_MAX { Err(ProfileFull::Bytes) } else { Ok(Some(merged)) }
+        let of_servers = all.iter().filter(|property| !property.is_of_page).count();
+        let may_be_late = |property: &Property<'_>| {
+            let rivals =
+                if pages_give_way && !property.is_of_page { of_servers } else { all.len() };
+            now_ms.saturating_sub(property.said_ms) < MARK_MS
+                && (rivals <= PROFILE_PROPERTIES_MAX || property.name == FORGOTTEN)
+        };
+        let kept = all.iter().copied().filter(|property| {
+            values == 0 || property.value != Value::Removed || may_be_late(property)
+        });
+        let profile = Self::of(&Vec::from_iter(kept));
+        if profile.0.len() > PROFILE_BYTES_MAX { Err(ProfileFull::Bytes) } else { Ok(profile) }
     }
 
     /// Whether the visible properties are the same as before.

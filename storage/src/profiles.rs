@@ -103,7 +103,9 @@ impl ProfileStore {
         for &(person, change) in &changes.people {
             let known = self.people.get(&tenant).and_then(|people| people.get(&person));
             let before_bytes = known.map_or(0, cost);
-            let Ok(merged) = Profile::merge(known, change, now_ms) else { continue };
+            let Ok(merged) = Profile::merge(known, change, now_ms, changes.pages_give_way) else {
+                continue;
+            };
             let Some(merged) = merged else {
                 applied.unchanged += 1;
                 continue;

@@ -28,7 +28,7 @@ use crate::history::{HistoryEntry, LEAVING_PARTITIONS_MAX, Move};
 use crate::limits::ENTRY_PARTS_MAX;
 use crate::log::log_format::{
     FORMAT, FORMAT_JOURNEYS, FORMAT_LAST_BY_VALUE, FORMAT_NUMBERED, FORMAT_OUTAGES,
-    FORMAT_PROFILES, FORMAT_RAW,
+    FORMAT_PROFILES, FORMAT_RAW, FORMAT_SHARES,
 };
 use crate::replay::ReplayEntry;
 use crate::settings::shard_settings::ShardSettings;
@@ -119,7 +119,9 @@ fn encode<'a>(
     let size =
         16 + parts.clone().map(|(_, part)| 16 + part.len().next_multiple_of(ALIGN)).sum::<usize>();
     let is_of_journeys = |part| people_section(part).is_some() || parcel::is_message(part);
-    let version = if parts.clone().any(|(_, part)| is_of_journeys(part)) {
+    let version = if parts.clone().any(|(_, part)| profile::lets_pages_give_way(part)) {
+        FORMAT_SHARES
+    } else if parts.clone().any(|(_, part)| is_of_journeys(part)) {
         FORMAT_JOURNEYS
     } else if parts.clone().any(|(_, part)| profile::is_changes(part)) {
         FORMAT_PROFILES

@@ -10,12 +10,20 @@ use super::{Profile, is_profile};
 
 const MAGIC: [u8; 4] = *b"TMPF";
 const VERSION: u32 = 1;
+/// The same layout, for changes that are merged with [`ProfileChanges::pages_give_way`].
+const VERSION_PAGES_GIVE_WAY: u32 = 2;
+const VERSION_AT: usize = 4;
 const HEADER_BYTES: usize = 24;
 const COUNT_AT: usize = 16;
 
 /// Whether a part of an entry has this format.
 pub fn is_changes(part: &[u8]) -> bool {
     part.starts_with(&MAGIC)
+}
+
+/// Whether a part of an entry has changes with [`ProfileChanges::pages_give_way`].
+pub fn lets_pages_give_way(part: &[u8]) -> bool {
+    is_changes(part) && part[VERSION_AT..].starts_with(&VERSION_PAGES_GIVE_WAY.to_le_bytes())
 }
 
 /// Encodes changes.
@@ -34,6 +42,14 @@ impl ChangesBuilder {
         out.extend_from_slice(&(tenant.len() as u32).to_le_bytes());
         out.extend_from_slice(tenant.as_bytes());
         Self { out, count: 0 }
+    }
+
+    /// Sets [`ProfileChanges::pages_give_way`], which all replicas must know.
+    #[must_use]
+    pub fn pages_give_way(mut self, is_on: bool) -> Self {
+        let version = if is_on { VERSION_PAGES_GIVE_WAY } else { VERSION };
+        self.out[VERSION_AT..VERSION_AT + 4].copy_from_slice(&version.to_le_bytes());
+        self
     }
 
     /// Adds a change. `person` is [`crate::hash::IdentityKeys::user`].
@@ -56,6 +72,8 @@ pub struct ProfileChanges<'a> {
     pub tenant: &'a str,
     /// Size limit for all profiles of the shard, in bytes.
     pub room_bytes: u64,
+    /// See [`Profile::merge`].
+    pub pages_give_way: bool,
     /// Users in the order of their changes, each with an encoded [`Profile`].
     pub people: Vec<(u64, &'a [u8])>,
 }
@@ -67,7 +85,8 @@ impl<'a> ProfileChanges<'a> {
         let word = |at: usize| {
             u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
         };
-        if !is_changes(header) || word(4) != VERSION {
+        let pages_give_way = lets_pages_give_way(header);
+        if !is_changes(header) || (word(VERSION_AT) != VERSION && !pages_give_way) {
             return None;
         }
         let room_bytes = u64::from(word(8)) | u64::from(word(12)) << 32;
@@ -86,6 +105,7 @@ impl<'a> ProfileChanges<'a> {
         rest.is_empty().then_some(Self {
             tenant: std::str::from_utf8(tenant).ok()?,
             room_bytes,
+            pages_give_way,
             people,
         })
     }

@@ -18,6 +18,16 @@ fn removed(name: &'static str, said_ms: i64) -> Property<'static> {
     Property { value: Value::Removed, ..text(name, "", said_ms) }
 }
 
+fn merge(
+    known: Option<&Profile>,
+    change: &[u8],
+    now_ms: i64,
+) -> Result<Option<Profile>, ProfileFull> {
+    let merged = Profile::merge(known, change, now_ms, true);
+    assert_eq!(merged, Profile::merge(known, change, now_ms, false), "no page is in the way");
+    merged
+}
+
 fn told(profile: Option<&Profile>) -> Vec<(&str, Value<'_>)> {
     profile
         .into_iter()
@@ -79,13 +89,13 @@ proptest! {
                 }
             };
             let merged =
-                Profile::merge(profile.as_ref(), change.bytes(), now_ms).expect("it has room");
+                merge(profile.as_ref(), change.bytes(), now_ms).expect("it has room");
             if let Some(merged) = merged {
                 prop_assert_eq!(Profile::parse(merged.bytes()), Some(merged.clone()));
                 profile = Some(merged);
             }
             prop_assert_eq!(
-                Profile::merge(profile.as_ref(), change.bytes(), now_ms), Ok(None), "twice is once"
+                merge(profile.as_ref(), change.bytes(), now_ms), Ok(None), "twice is once"
             );
             let newest = (0..3).filter_map(|name| {
                 let of_name = all.iter().enumerate().filter(|(_, said)| said.0 == name);
@@ -150,6 +160,7 @@ fn version_1_is_still_read_and_written() {
     let read = ProfileChanges {
         tenant: "acme",
         room_bytes: 1 << 33,
+        pages_give_way: false,
         people: vec![(0x0102, profile.bytes())],
     };
     assert_eq!(ProfileChanges::parse(&bytes), Some(read));
@@ -161,17 +172,15 @@ fn a_full_profile_does_not_change_until_something_is_removed() {
     let all: Vec<Property<'_>> =
         names.iter().map(|name| Property { name, ..text("", "x", 1) }).collect();
     let (last, first) = all.split_last().expect("some");
-    let full = Profile::merge(None, Profile::of(first).bytes(), NOW_MS)
-        .expect("it fits")
-        .expect("it is new");
+    let full =
+        merge(None, Profile::of(first).bytes(), NOW_MS).expect("it fits").expect("it is new");
     let one_more = Profile::of(&[*last]);
-    assert_eq!(Profile::merge(Some(&full), one_more.bytes(), NOW_MS), Err(ProfileFull::Properties));
-    let smaller = Profile::merge(Some(&full), Profile::of(&[removed("p00", 2)]).bytes(), NOW_MS)
+    assert_eq!(merge(Some(&full), one_more.bytes(), NOW_MS), Err(ProfileFull::Properties));
+    let smaller = merge(Some(&full), Profile::of(&[removed("p00", 2)]).bytes(), NOW_MS)
         .expect("it fits")
         .expect("it is new");
-    let again = Profile::merge(Some(&smaller), one_more.bytes(), NOW_MS)
-        .expect("it fits")
-        .expect("it is new");
+    let again =
+        merge(Some(&smaller), one_more.bytes(), NOW_MS).expect("it fits").expect("it is new");
     assert_eq!(again.values().count(), PROFILE_PROPERTIES_MAX);
 
     let long = "x".repeat(1_000);
@@ -179,33 +188,60 @@ fn a_full_profile_does_not_change_until_something_is_removed() {
         .iter()
         .map(|property| Property { value: Value::Text(&long), ..*property })
         .collect();
-    let wide = Profile::merge(None, Profile::of(&wide).bytes(), NOW_MS)
-        .expect("it fits")
-        .expect("it is new");
+    let wide =
+        merge(None, Profile::of(&wide).bytes(), NOW_MS).expect("it fits").expect("it is new");
     let other = Profile::of(&[Property {
         name: "q",
         value: Value::Text(&long),
         said_ms: 1,
         is_of_page: false,
     }]);
-    assert_eq!(Profile::merge(Some(&wide), other.bytes(), NOW_MS), Err(ProfileFull::Bytes));
+    assert_eq!(merge(Some(&wide), other.bytes(), NOW_MS), Err(ProfileFull::Bytes));
 }
 
 #[test]
 fn removals_are_remembered_while_older_changes_may_arrive() {
     let known = Profile::of(&[text("city", "London", NOW_MS), text("plan", "pro", NOW_MS)]);
-    let without = Profile::merge(
-        Some(&known),
-        Profile::of(&[removed("plan", NOW_MS + 1)]).bytes(),
-        NOW_MS + 1,
-    );
+    let without =
+        merge(Some(&known), Profile::of(&[removed("plan", NOW_MS + 1)]).bytes(), NOW_MS + 1);
     let without = without.expect("it fits").expect("it is new");
     let late = Profile::of(&[text("plan", "free", NOW_MS)]);
-    assert_eq!(Profile::merge(Some(&without), late.bytes(), NOW_MS + MARK_MS), Ok(None));
+    assert_eq!(merge(Some(&without), late.bytes(), NOW_MS + MARK_MS), Ok(None));
     let moved = Profile::of(&[text("city", "Rome", WHEN_APPLIED)]);
-    let later = Profile::merge(Some(&without), moved.bytes(), NOW_MS + 1 + MARK_MS)
+    let later = merge(Some(&without), moved.bytes(), NOW_MS + 1 + MARK_MS)
         .expect("it fits")
         .expect("it is new");
     assert_eq!(later.properties().map(|property| property.name).collect::<Vec<_>>(), ["city"]);
     assert!(!format!("{later:?}").contains("Rome"), "logs show no values");
+}
+
+#[test]
+fn a_page_can_neither_block_nor_undo_what_a_server_says() {
+    let names: Vec<String> = (1..PROFILE_PROPERTIES_MAX).map(|n| format!("x{n:02}")).collect();
+    let long = "x".repeat(122);
+    let of_page = |value| -> Vec<Property<'_>> {
+        let said = |name| Property { name, value, said_ms: NOW_MS, is_of_page: true };
+        names.iter().map(|name| said(name)).collect()
+    };
+    let hacked = [Property { is_of_page: true, ..text("plan", "hacked", NOW_MS) }];
+    for pages_give_way in [false, true] {
+        let after = |changes: &[&[Property<'_>]]| {
+            changes.iter().fold(None, |known: Option<Profile>, change| {
+                let change = Profile::of(change);
+                let merged = Profile::merge(known.as_ref(), change.bytes(), NOW_MS, pages_give_way);
+                merged.unwrap_or_default().or(known)
+            })
+        };
+        let (free, paid) = ([text("plan", "free", NOW_MS)], "pro".repeat(40));
+        let more = [text("city", "Rome", NOW_MS), text("plan", "pro", NOW_MS)];
+        let longer = [Property { value: Value::Text(&paid), ..free[0] }];
+        for (filling, change) in [("", &more[..]), (&long, &longer)] {
+            let profile = after(&[&free, &of_page(Value::Text(filling)), change]).unwrap();
+            assert_eq!(profile.get("plan") != Some(Value::Text("free")), pages_give_way);
+            assert!(profile.values().count() > 60, "no more is dropped than has to be");
+        }
+        let without = [text("city", "Rome", NOW_MS), removed("plan", NOW_MS)];
+        let profile = after(&[&without, &of_page(Value::Removed), &hacked]).unwrap();
+        assert_eq!(profile.get("plan").is_none(), pages_give_way);
+    }
 }

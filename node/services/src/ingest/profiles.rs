@@ -10,6 +10,7 @@ use tallymesh_actors::admission::Permit;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::event::{RejectCode, Rejection};
 use tallymesh_protocol::hash::{IdentityKeys, ShardId, shard_of_person};
+use tallymesh_protocol::log_format::FORMAT_SHARES;
 use tallymesh_protocol::profile::{ChangesBuilder, ClientChange, Profile, ProfileChanges, items};
 use tallymesh_protocol::tenant::Tenant;
 use tokio::time::Instant;
@@ -96,6 +97,7 @@ struct ProfileParser {
     refusal: Option<Rejection>,
     shards: u16,
     room_bytes: u64,
+    pages_give_way: bool,
     items_max: usize,
 }
 
@@ -133,7 +135,8 @@ impl ParsedProfiles {
     fn push(&mut self, parser: &ProfileParser, index: u32, person: u64, change: &Profile) {
         let part =
             self.parts.entry(shard_of_person(person, parser.shards)).or_insert_with(|| Part {
-                changes: ChangesBuilder::new(parser.tenant.as_str(), parser.room_bytes),
+                changes: ChangesBuilder::new(parser.tenant.as_str(), parser.room_bytes)
+                    .pages_give_way(parser.pages_give_way),
                 people: Vec::new(),
                 indexes: Vec::new(),
             });
@@ -281,6 +284,7 @@ impl Shared {
             refusal,
             shards,
             room_bytes: self.limits.profiles_bytes_max / u64::from(shards),
+            pages_give_way: self.router.agreed().state().all_read(FORMAT_SHARES),
             items_max: self.limits.body.events_max as usize,
         })
     }
@@ -344,7 +348,8 @@ impl Shared {
             .await
             .unwrap_or_default();
         for ((known, (_, change)), index) in known.iter().zip(&changes.people).zip(indexes) {
-            let detail = match Profile::merge(known.as_ref(), change, self.clock.wall_ms()) {
+            let (now_ms, pages_give_way) = (self.clock.wall_ms(), changes.pages_give_way);
+            let detail = match Profile::merge(known.as_ref(), change, now_ms, pages_give_way) {
                 Ok(None) => continue,
                 Ok(Some(merged)) if merged.is_told_as(known.as_ref()) => continue,
                 Ok(Some(_)) => {

@@ -248,3 +248,13 @@ async fn a_deleted_profile_leads_to_a_snapshot_although_no_events_arrive() {
     assert!(answer(node.request(Method::DELETE, "/v1/profiles/ada")).await.is_ok());
     clock.advance_during(2_000, node.until(SAVED, |index| index > before)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_that_fills_a_profile_does_not_keep_a_server_out() {
+    let node = TestNode::start().await;
+    let filling = BTreeMap::from_iter((0..64).map(|n| (format!("x{n}"), n)));
+    let page = node.request(Method::PUT, "/v1/profiles/ada").header(ORIGIN, "https://shop.test");
+    assert_eq!(answer(page.body(json!(filling).to_string())).await.counts(), (200, 1, 0, 0));
+    assert_eq!(put(&node, "ada", json!({"plan": "pro"})).await, (200, 1, 0, 0));
+    assert_eq!(known(&node, "ada").await["plan"], "pro");
+}
