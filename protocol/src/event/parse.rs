@@ -29,8 +29,8 @@ pub use guess::{GUESS_BYTES, guess};
 pub use number::from_text as quoted_number;
 pub(crate) use property::write_properties;
 pub use property::{
-    Member, PropertyNames, PropertyReader, PropertySigner, Type, each_member, is_field,
-    likely_time, members,
+    Member, PropertyNames, PropertyReader, PropertySigner, Type, each_member, field_of_alias,
+    is_field, likely_time, members,
 };
 pub use repair::{Repaired, readable, repair};
 pub(crate) use sanitize::mask;

@@ -193,8 +193,14 @@ impl Ingest {
     }
 }
 
-/// Whether the event can be parsed and has this name.
+/// Whether the event has this name. One that was cut may have it, unless what is left has a name and
+/// it is another.
 fn is_of(dead: &DeadLetter, name: &str) -> bool {
+    if dead.letter.truncated {
+        let left = String::from_utf8_lossy(&dead.letter.raw);
+        let has = |text: &str| left.contains(&format!("\"{text}\""));
+        return has(name) || !(has("event") || has("event_name"));
+    }
     with_event(dead, |event| event.name == name).unwrap_or(false)
 }
 

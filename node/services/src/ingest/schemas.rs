@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use parking_lot::Mutex;
 use tallymesh_protocol::event::Event;
 use tallymesh_protocol::event::parse::parse_event;
-use tallymesh_protocol::schema::check::CompiledSchemas;
+use tallymesh_protocol::schema::check::{CompiledSchemas, DifferenceCode};
 use tallymesh_protocol::schema::findings::{Findings, Found};
-use tallymesh_protocol::schema::suggest::{Field, outline, suggested};
+use tallymesh_protocol::schema::suggest::{Field, IDENTITIES, outline, suggested};
 use tallymesh_protocol::schema::{Schema, Version};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::clock::Clock;
@@ -131,8 +131,17 @@ impl SchemaMonitor {
                 schema_version: sample.schema_version.as_deref().map(Into::into),
                 ..parsed
             };
-            match schemas.judge(&parsed) {
-                Some(verdict) if verdict.schema.version == version => {
+            let verdict = schemas.judge(&parsed).map(|mut verdict| {
+                let observed = verdict.observed.take().filter(|of| of.schema.version == version);
+                observed.map_or(verdict, |observed| *observed)
+            });
+            match verdict {
+                Some(mut verdict) if verdict.schema.version == version => {
+                    // Samples have only the types of ids.
+                    verdict.differences.retain(|of| {
+                        matches!(of.code, DifferenceCode::Type | DifferenceCode::Missing)
+                            || !IDENTITIES.contains(&of.field.as_str())
+                    });
                     findings.add(&verdict, parsed.source.as_deref())
                 }
                 Some(_) => older += 1,
@@ -155,27 +164,88 @@ impl SchemaMonitor {
     }
 }
 
-/// Samples the events of one request, at most one of each name.
+/// Samples the events of one request, one of each name. Each has the same chance, because the first
+/// of a batch is often unlike the others.
 #[derive(Default)]
-pub struct Sampler(Vec<Sample>);
+pub struct Sampler(Vec<Picked>);
+
+struct Picked {
+    sample: Sample,
+    /// The number of events of its name so far, and the number of the one that replaces it.
+    seen: u64,
+    next: u64,
+}
 
 impl Sampler {
     pub fn sample(&mut self, event: &Event<'_>, now_ms: i64) {
-        let is_new = self.0.len() < SAMPLED_NAMES_OF_REQUEST_MAX
-            && !self.0.iter().any(|sample| *sample.event == *event.name);
         // Long events are skipped, because a truncated event would not be valid JSON.
-        if !is_new || event.raw.len() > SAMPLE_BYTES_MAX {
+        if event.raw.len() > SAMPLE_BYTES_MAX {
             return;
         }
-        self.0.push(Sample {
-            at_ms: now_ms,
-            event: (&*event.name).into(),
-            schema_version: event.schema_version.as_deref().map(Into::into),
-            outline: outline(event).into(),
-        });
+        let pick = |seen: u64| Picked {
+            sample: Sample {
+                at_ms: now_ms,
+                event: (&*event.name).into(),
+                schema_version: event.schema_version.as_deref().map(Into::into),
+                outline: outline(event).into(),
+            },
+            seen,
+            // A sample outlasts `n` events with a chance of `seen / n`.
+            next: (seen as f64 / (1.0 - rand::random::<f64>())) as u64 + 1,
+        };
+        let has_room = self.0.len() < SAMPLED_NAMES_OF_REQUEST_MAX;
+        match self.0.iter_mut().find(|picked| *picked.sample.event == *event.name) {
+            Some(picked) if picked.seen + 1 == picked.next => *picked = pick(picked.next),
+            Some(picked) => picked.seen += 1,
+            None if has_room => self.0.push(pick(1)),
+            None => {}
+        }
     }
 
     pub fn into_samples(self) -> Vec<Sample> {
-        self.0
+        self.0.into_iter().map(|picked| picked.sample).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallymesh_storage::clock::SystemClock;
+
+    use super::*;
+
+    fn sampled(events: &[String], now_ms: i64) -> Vec<Sample> {
+        let mut sampler = Sampler::default();
+        events.iter().for_each(|text| sampler.sample(&parse_event(text).expect(text), now_ms));
+        sampler.into_samples()
+    }
+
+    #[test]
+    fn every_event_of_a_request_is_sampled_about_as_often() {
+        let events = Vec::from_iter((0..5).map(|n| format!(r#"{{"event":"e","n":{n}}}"#)));
+        let mut counts = HashMap::new();
+        for sample in (0..5_000).flat_map(|_| sampled(&events, 0)) {
+            *counts.entry(sample.outline).or_insert(0) += 1;
+        }
+        // Seven standard deviations.
+        assert!(
+            counts.len() == 5 && counts.values().all(|n| (800..1_200).contains(n)),
+            "{counts:?}"
+        );
+    }
+
+    #[test]
+    fn a_trial_judges_the_types_of_ids_but_not_their_placeholders() {
+        let monitor = SchemaMonitor::new(Arc::new(SystemClock::new()), 1 << 20);
+        let (tenant, event) = (Tenant::default(), r#"{"event":"e","user_id":4711}"#.to_owned());
+        monitor.add_samples(&tenant, sampled(&[event], monitor.clock.wall_ms()));
+        for (rule, differing) in
+            [(r#"{"type":"string"}"#, 1), (r#"{"type":"integer","minimum":9}"#, 0)]
+        {
+            let schema = format!(r#"{{"event":"e","properties":{{"user_id":{rule}}}}}"#);
+            let schema: Schema = serde_json::from_str(&schema).expect("a schema");
+            let schemas = CompiledSchemas::of(std::slice::from_ref(&schema)).expect("usable");
+            let trial = monitor.try_out(&tenant, ("e", schema.version), &schemas);
+            assert_eq!((trial.found.checked, trial.found.differing), (1, differing), "{rule}");
+        }
     }
 }

@@ -132,6 +132,15 @@ async fn a_letter_that_was_cut_says_so_and_is_not_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_retry_by_name_tells_of_the_letters_that_were_cut() {
+    let node = TestNode::start_with(|c| c.dead_letters.event_bytes_max = ByteSize(300)).await;
+    let long = |name| format!(r#"{{"event":"{name}","timestamp":"{}"}}"#, "x".repeat(900));
+    assert_eq!(node.post_ndjson(long("a") + "\n" + &long("b")).await.counts(), (422, 0, 0, 2));
+    let got = node.post_json("/v1/dead-letters/retry", &json!({"event": "a"})).await;
+    assert_eq!(got.body["not_retryable"], 1, "{got:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn letters_can_be_limited_to_the_reason() {
     let node = TestNode::start_with(|c| c.dead_letters.event_bytes_max = ByteSize(0)).await;
     assert_eq!(node.post_ndjson(r#"{"user_id":"ada"}"#).await.counts(), (422, 0, 0, 1));

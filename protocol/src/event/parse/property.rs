@@ -344,6 +344,18 @@ pub fn is_field(name: &str) -> bool {
     Field::of(name.as_bytes()).is_some() || is_time_name(name.as_bytes())
 }
 
+/// The field that a top-level member stands for, if its name is an alias.
+pub fn field_of_alias(name: &str) -> Option<&'static str> {
+    let field = match Field::of(name.as_bytes()) {
+        Some(Field::EventName) => Field::Event,
+        Some(Field::Device) => Field::DeviceType,
+        Some(Field::Country) => Field::CountryCode,
+        Some(Field::Time) | None if is_time_name(name.as_bytes()) => Field::Timestamp,
+        _ => return None,
+    };
+    Some(field.name())
+}
+
 /// Finds a member that looks like a time in an event that has no timestamp, as a hint for the
 /// sender. Returns its name, as `properties.<name>` if it is a property, and its text. This guess
 /// is never used for counting.

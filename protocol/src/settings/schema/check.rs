@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use super::{Mode, Rule, Schema, Version};
 use crate::event::parse::Type;
-use crate::event::parse::{Member, members};
+use crate::event::parse::{Member, field_of_alias, members};
 use crate::event::{Event, RejectCode, Rejection};
 use crate::limits::{
     EVENT_NAME_BYTES_MAX, SCHEMA_DEPTH_MAX, SCHEMA_DIFFERENCES_MAX, SCHEMA_ENTRIES_MAX,
@@ -56,9 +56,15 @@ pub struct Difference {
 pub struct Verdict<'s> {
     pub schema: &'s Schema,
     pub differences: Vec<Difference>,
+    /// How the event differs from a newer schema that is only observed, and so does not decide.
+    pub observed: Option<Box<Self>>,
 }
 
-impl Verdict<'_> {
+impl<'s> Verdict<'s> {
+    fn new(of: &'s Compiled, differences: Vec<Difference>) -> Self {
+        Self { schema: &of.schema, differences, observed: None }
+    }
+
     /// Why the event is rejected, if it is.
     pub fn rejection(&self) -> Option<Rejection> {
         let first = self.differences.first().filter(|_| self.schema.mode == Mode::Enforce)?;
@@ -130,7 +136,8 @@ impl CompiledSchemas {
     ///
     /// An event that specifies a version is checked against the newest compatible one. An event
     /// without a version may match any version, so that existing clients are not rejected because
-    /// of a newer schema. Matching a schema in `observe` mode is not enough for this.
+    /// of a newer schema. Matching a schema in `observe` mode is not enough for this. An event that
+    /// matches none is judged by the newest that warns or enforces, if there is one.
     pub fn judge(&self, event: &Event<'_>) -> Option<Verdict<'_>> {
         let known = self.events.get(&*event.name)?;
         let newest = known.first()?;
@@ -139,23 +146,49 @@ impl CompiledSchemas {
                 known.iter().find(|of| of.schema.version.major == version.major)
             });
             return Some(match named {
-                Some(named) => {
-                    Verdict { schema: &named.schema, differences: named.differences(event) }
-                }
-                None => Verdict {
-                    schema: &newest.schema,
-                    differences: vec![unknown_version(text, known)],
-                },
+                Some(named) => Verdict::new(named, named.differences(event)),
+                None => Verdict::new(newest, vec![unknown_version(text, known)]),
             });
         }
-        let differences = newest.differences(event);
+        let of_newest = Verdict::new(newest, newest.differences(event));
         let fits = |older: &&Compiled| {
             older.schema.mode != Mode::Observe && older.differences(event).is_empty()
         };
-        Some(match known[1..].iter().find(|older| !differences.is_empty() && fits(older)) {
-            Some(older) => Verdict { schema: &older.schema, differences: Vec::new() },
-            None => Verdict { schema: &newest.schema, differences },
+        if of_newest.differences.is_empty() {
+            return Some(of_newest);
+        }
+        if let Some(older) = known[1..].iter().find(fits) {
+            return Some(Verdict::new(older, Vec::new()));
+        }
+        Some(match known.iter().position(|of| of.schema.mode != Mode::Observe) {
+            None | Some(0) => of_newest,
+            Some(at) => Verdict {
+                observed: Some(Box::new(of_newest)),
+                ..Verdict::new(&known[at], known[at].differences(event))
+            },
         })
+    }
+}
+
+/// Like [`members`], and passes a field that was only sent under an alias under its own name, too.
+fn members_by_all_names(event: &Event<'_>, mut member: impl FnMut(&str, bool, Member<'_>)) {
+    const ALIASED: [&str; 4] = ["event", "device_type", "country_code", "timestamp"];
+    let place = |name: &str| ALIASED.iter().position(|own| *own == name);
+    let (mut has_alias, mut is_sent) = (false, [false; ALIASED.len()]);
+    members(event, |name, is_field, value| {
+        if is_field && value != Member::Null {
+            has_alias |= field_of_alias(name).is_some();
+            place(name).into_iter().for_each(|at| is_sent[at] = true);
+        }
+        member(name, is_field, value);
+    });
+    if has_alias {
+        members(event, |name, is_field, value| {
+            let at = field_of_alias(name).and_then(place).filter(|at| is_field && !is_sent[*at]);
+            if let Some(at) = at {
+                member(ALIASED[at], true, value);
+            }
+        });
     }
 }
 
@@ -194,7 +227,7 @@ impl Compiled {
     fn differences(&self, event: &Event<'_>) -> Vec<Difference> {
         let mut found = Vec::new();
         let mut is_there = vec![false; self.schema.required.len()];
-        members(event, |name, is_field, value| {
+        members_by_all_names(event, |name, is_field, value| {
             if value != Member::Null {
                 is_there
                     .iter_mut()
@@ -204,7 +237,7 @@ impl Compiled {
             }
             let differs = match self.rules.get(name) {
                 Some(rule) => rule.check(&value),
-                None if self.schema.additional || is_field => None,
+                None if self.schema.additional || is_field || value == Member::Null => None,
                 None => Some((DifferenceCode::Additional, "is not in the schema".to_owned())),
             };
             if let Some((code, detail)) = differs
@@ -420,6 +453,38 @@ mod tests {
             assert_eq!(judged(event), (major, refused), "{event}");
         }
         assert!(schemas.judge(&parse_event(r#"{"event":"page_view"}"#).expect("valid")).is_none());
+    }
+
+    #[test]
+    fn a_field_is_checked_under_whichever_name_it_is_sent() {
+        let schemas = schemas(&[
+            r#"{"event":"e","required":["timestamp","country_code"],"additional":false,"properties":{"country_code":{"enum":["DE"]}}}"#,
+        ]);
+        let of = |more: &str| {
+            differences(&schemas, &format!(r#"{{"event":"e","event_time":1767268800000,{more}}}"#))
+        };
+        assert_eq!(of(r#""country":"DE","coupon":null"#), []);
+        assert_eq!(of(r#""country":"Germany","country_code":"DE""#), []);
+        assert_eq!(
+            of(r#""country":"DE","country":"XX""#),
+            [("country_code".to_owned(), DifferenceCode::Enum)]
+        );
+    }
+
+    #[test]
+    fn observing_a_new_version_does_not_end_the_enforcement_of_the_old_one() {
+        let schemas =
+            schemas(&[PURCHASE, r#"{"event":"purchase","version":"3.0.0","required":["total"]}"#]);
+        let judged = |event| {
+            let event = parse_event(event).expect(event);
+            let verdict = schemas.judge(&event).expect("a schema");
+            (verdict.rejection().is_some(), verdict.observed.map(|of| of.schema.version.major))
+        };
+        assert_eq!(
+            judged(r#"{"event":"purchase","user_id":"u","amount":"junk"}"#),
+            (true, Some(3))
+        );
+        assert_eq!(judged(r#"{"event":"purchase","total":1}"#), (false, None));
     }
 
     #[test]

@@ -49,6 +49,9 @@ pub struct Kind {
 
 impl Findings {
     pub fn add(&mut self, verdict: &Verdict<'_>, source: Option<&str>) {
+        if let Some(observed) = &verdict.observed {
+            self.add(observed, source);
+        }
         let schema = verdict.schema;
         let key = (schema.event.clone(), schema.version);
         if self.0.len() >= SCHEMAS_MAX && !self.0.contains_key(&key) {

@@ -21,10 +21,10 @@ const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_CHARS_MAX: usize = 60;
 
 /// Fields that identify a user or an event. Their values are never stored here.
-const IDENTITIES: [&str; 4] = ["event_id", "user_id", "anonymous_id", "session_id"];
+pub const IDENTITIES: [&str; 4] = ["event_id", "user_id", "anonymous_id", "session_id"];
 
 /// Returns an outline of an event, from which a schema can be derived later: a JSON object with its
-/// fields and properties, in which ids are replaced by `*`.
+/// fields and properties, in which ids are replaced by `*`, or by 1 if they are numbers.
 pub fn outline(event: &Event<'_>) -> String {
     let mut all = Map::new();
     members(event, |name, is_of_event, value| {
@@ -35,7 +35,7 @@ pub fn outline(event: &Event<'_>) -> String {
         }
         let is_identity = IDENTITIES.contains(&name) && value != Member::Null;
         let value = if is_identity {
-            Value::from("*")
+            if matches!(value, Member::Number(..)) { Value::from(1) } else { Value::from("*") }
         } else {
             serde_json::from_str(&value.json()).unwrap_or_default()
         };
