@@ -226,15 +226,12 @@ impl Clients {
 /// The addresses that proxies name in the headers, the nearest first. `Forwarded` only counts if
 /// there is no `X-Forwarded-For`: most proxies extend the latter and pass on the former unchanged.
 fn hops(headers: &HeaderMap) -> Vec<&str> {
-    let values = |name: HeaderName| -> Vec<&str> {
-        headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).collect()
-    };
-    let plain = values(FORWARDED_FOR);
-    let standard = if plain.is_empty() { values(FORWARDED) } else { Vec::new() };
-    let plain = plain.into_iter().rev().flat_map(|value| value.rsplit(','));
-    let standard =
-        standard.into_iter().rev().flat_map(|value| value.rsplit(',')).map(network::forwarded_for);
-    plain.chain(standard).take(FORWARDED_HOPS_MAX).collect()
+    let is_plain = headers.contains_key(FORWARDED_FOR);
+    let values = headers.get_all(if is_plain { FORWARDED_FOR } else { FORWARDED }).iter().rev();
+    // Each is decoded by itself, so that a client cannot spoil what its proxy appends.
+    let hops = values.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','));
+    let hops = hops.take(FORWARDED_HOPS_MAX).map(|hop| str::from_utf8(hop).unwrap_or_default());
+    hops.map(|hop| if is_plain { hop } else { network::forwarded_for(hop) }).collect()
 }
 
 /// The original client according to the headers, trusted or not, in the form of

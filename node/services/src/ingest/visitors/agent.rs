@@ -73,7 +73,10 @@ pub struct Agents {
 
 impl Agents {
     pub fn new() -> Self {
-        Self { parser: Parser::new(), bots: Bots::default(), known: DashMap::new() }
+        let mut bots = Bots::default();
+        // These are what apps of people send unless they say otherwise.
+        bots.remove(&["okhttp", "^unityplayer"]);
+        Self { parser: Parser::new(), bots, known: DashMap::new() }
     }
 
     /// Identifies the sender from the request headers; `None` without a `User-Agent`.
@@ -89,7 +92,9 @@ impl Agents {
         }
         let agent =
             self.parser.parse(text).map(|parsed| agent_of(text, &parsed)).unwrap_or_default();
-        let agent = Agent { is_bot: agent.is_bot || self.bots.is_bot(text), ..agent };
+        // Cubot makes phones.
+        let is_bot = self.bots.is_bot(&text.to_ascii_lowercase().replace("cubot", "phone"));
+        let agent = Agent { is_bot: agent.is_bot || is_bot, ..agent };
         if self.known.len() >= USER_AGENTS_CACHED_MAX {
             // Frequent user agents will be cached again right away.
             self.known.clear();
@@ -277,6 +282,18 @@ mod tests {
              Safari/537.36 (compatible; Bytespider)",
         ] {
             assert!(agent(&agents, text, &[]).3, "{text}");
+        }
+    }
+
+    #[test]
+    fn apps_and_phones_are_no_bots() {
+        let agents = Agents::new();
+        for text in [
+            "okhttp/4.12.0",
+            "UnityPlayer/2022.3.20f1 (UnityWebRequest/1.0, libcurl/8.5.0-DEV)",
+            "Instagram 300.0.0 Android (33/13; 320dpi; 720x1600; CUBOT; KingKong 9)",
+        ] {
+            assert!(!agent(&agents, text, &[]).3, "{text}");
         }
     }
 

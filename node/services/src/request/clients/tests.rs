@@ -15,7 +15,7 @@ fn ip(text: &str) -> IpAddr {
 fn forwarded(values: &[&str]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for value in values {
-        headers.append(FORWARDED_FOR, value.parse().expect("a header"));
+        headers.append(FORWARDED_FOR, value.as_bytes().try_into().expect("a header"));
     }
     headers
 }
@@ -52,6 +52,7 @@ fn forwarded_headers_count_only_from_trusted_proxies() {
         ("10.0.0.1", &["6.6.6.6, 9.9.9.9:1234, 10.0.0.2"], "9.9.9.9"),
         ("10.0.0.1", &["6.6.6.6", "9.9.9.9"], "9.9.9.9"),
         ("10.0.0.1", &["9.9.9.9, nonsense, 10.0.0.3"], "10.0.0.3"),
+        ("10.0.0.1", &["\u{e9}, 9.9.9.9"], "9.9.9.9"),
         ("10.0.0.1", &[], "10.0.0.1"),
         ("::1", &["2001:db8::7"], "2001:db8::7"),
         ("9.9.9.9", &["6.6.6.6"], "9.9.9.9"),
