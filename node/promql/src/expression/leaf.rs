@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use promql_parser::label::{MatchOp, Matcher};
 use promql_parser::parser::{Call, Expr, MatrixSelector, Offset, VectorSelector};
+use regex::RegexBuilder;
 use tallymesh_protocol::query::request::Aggregate;
 
 use super::durations::{format_duration, whole_minutes};
@@ -63,6 +64,18 @@ pub struct Leaf {
     /// Whether the series keep the metric name.
     pub keeps_name: bool,
     pub text: String,
+}
+
+/// Lets `.` in a regular expression match a line break, too, as Prometheus 3 does.
+fn with_line_breaks(matcher: &Matcher) -> Matcher {
+    let mut matcher = matcher.clone();
+    if let MatchOp::Re(regex) | MatchOp::NotRe(regex) = &mut matcher.op
+        && matcher.value.contains('.')
+        && let Ok(again) = RegexBuilder::new(regex.as_str()).dot_matches_new_line(true).build()
+    {
+        *regex = again;
+    }
+    matcher
 }
 
 impl Leaf {
@@ -132,7 +145,7 @@ impl Leaf {
                 NAME if is_exact && leaf.metric.is_none() => {
                     leaf.metric = Some(matcher.value.clone())
                 }
-                NAME => leaf.name_matchers.push(matcher.clone()),
+                NAME => leaf.name_matchers.push(with_line_breaks(matcher)),
                 AGGREGATE | BY if !is_exact => {
                     return Err(unsupported(
                         &format!("`{}` with anything but `=`", matcher.name),
@@ -155,9 +168,10 @@ impl Leaf {
                             .collect(),
                     )
                 }
-                label => leaf
-                    .matchers
-                    .push(LeafMatcher { label: label.to_owned(), matcher: matcher.clone() }),
+                label => leaf.matchers.push(LeafMatcher {
+                    label: label.to_owned(),
+                    matcher: with_line_breaks(matcher),
+                }),
             }
         }
         if aggregates > 1 {

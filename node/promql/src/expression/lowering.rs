@@ -273,6 +273,7 @@ impl Lowering {
                     return Err(Failure::bad_data(detail));
                 }
                 let compiled = RegexBuilder::new(&format!("^(?:{regex})$"))
+                    .dot_matches_new_line(true)
                     .size_limit(PROMQL_REGEX_BYTES_MAX)
                     .build();
                 let regex = compiled.map_err(|_| {

@@ -80,6 +80,14 @@ fn shards_are_asked_for_no_more_than_the_expression_looks_at() {
 }
 
 #[test]
+fn a_dot_matches_a_line_break() {
+    for (matcher, holds) in [(r#"=~"timeout.*""#, true), (r#"!~".*""#, false)] {
+        let leaf = leaf(&format!("error{{message{matcher}}}"));
+        assert_eq!(leaf.matchers[0].matcher.is_match("timeout\n  at db.js"), holds, "{matcher}");
+    }
+}
+
+#[test]
 fn an_exclusion_by_a_missing_label_gets_a_warning() {
     for (matcher, advice) in [
         (r#"country!="US""#, "did you mean `country_code`?"),

@@ -12,7 +12,7 @@ use tallymesh_cluster::services::queries::QueryKind;
 use tallymesh_promql::evaluate::{
     EvalContext, LabelSet, Series, Value, checked, evaluate, leaf_grids, ordered,
 };
-use tallymesh_promql::expression::{self, Leaf, Plan, Root};
+use tallymesh_promql::expression::{self, Leaf, Plan, Root, whole_minutes};
 use tallymesh_promql::grid::Grid;
 use tallymesh_promql::limits::{PROMQL_LOOKUP_SERIES_MAX, PROMQL_SAMPLES_MAX};
 use tallymesh_promql::series::{
@@ -22,7 +22,7 @@ use tallymesh_promql::series::{
 use tallymesh_promql::{Failure, Notes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
-use tallymesh_protocol::query::plan::{days_from, kept_around, plan_windows};
+use tallymesh_protocol::query::plan::{days_from, is_distorted, kept_around, plan_windows};
 use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
 use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 use tallymesh_protocol::retention::Retention;
@@ -94,7 +94,7 @@ pub async fn answer(
     let question = (QueryKind::PromQl, Arc::new(text.clone()) as Arc<dyn Display + Send + Sync>);
     let outcome = queries
         .start(caller, question, timeout, |run| async move {
-            evaluated(&run, planned(text).await?, grid).await
+            evaluated(&run, planned(text).await?, grid, Asker::Client).await
         })
         .await?;
     let now = queries.shared.clock.monotonic();
@@ -107,8 +107,26 @@ async fn planned(text: String) -> Result<Plan, Failure> {
     offload(move || expression::plan(&text)).await?
 }
 
+/// Who asks. Alerts find out by themselves which values are distorted by expired minutes, and take
+/// warnings for faults.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asker {
+    Client,
+    Alert,
+}
+
+/// Whether the value of a leaf grows with its range, as rates, means and percentiles do not.
+fn grows_with_range(leaf: &Leaf) -> bool {
+    !leaf.is_rate && !matches!(leaf.aggregate, Aggregate::Avg | Aggregate::Quantile { .. })
+}
+
 /// Evaluates an expression within a query that is already running.
-async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes), Failure> {
+async fn evaluated(
+    run: &Run,
+    plan: Plan,
+    grid: Grid,
+    asker: Asker,
+) -> Result<(Outcome, Notes), Failure> {
     let Plan { root, leaves, mut notes } = plan;
     let is_range_query = grid.step_ms.is_some();
     let (node, grid, is_samples) = match root {
@@ -123,8 +141,14 @@ async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes)
     for (leaf, grid) in leaves.into_iter().zip(&grids) {
         notes.infos.extend(leaf.step_rounding(grid.step_ms));
         let windows = windows(&leaf, grid, now_ms);
-        let is_tiled = leaf.range_ms.is_none() && grid.step_ms.is_some();
-        let windows = in_kept_windows(&leaf, windows, is_tiled, retention, now_ms, &mut notes);
+        let is_total = asker == Asker::Client && grows_with_range(&leaf) && !leaf.is_presence;
+        let is_tiled = grid.step_ms.is_some_and(|step_ms| {
+            leaf.range_ms.is_none_or(|range_ms| {
+                is_total && whole_minutes(range_ms) == whole_minutes(step_ms)
+            })
+        });
+        let kinds = (is_tiled, is_total);
+        let windows = in_kept_windows(&leaf, windows, kinds, retention, now_ms, &mut notes);
         let with_silent = !leaf.is_presence;
         let mut data = fetch(run, leaf, windows, with_silent, now_ms, &mut notes).await?;
         // Not in `fetch`, which also serves lookups: these apply one selector to many metrics.
@@ -155,16 +179,17 @@ async fn evaluated(run: &Run, plan: Plan, grid: Grid) -> Result<(Outcome, Notes)
 
 /// Extends windows to whole hours or days where minutes are no longer kept, and says so in the
 /// notes. If windows adjoin each other (`is_tiled`), only the one in which such an hour or day ends
-/// gets a value, so that each event is counted once.
+/// gets a value, so that each event is counted once. Otherwise there is a warning if a value that
+/// grows with its range (`is_total`) is that of a much longer or shorter one.
 fn in_kept_windows(
     leaf: &Leaf,
     mut windows: Vec<Option<TimeRange>>,
-    is_tiled: bool,
+    (is_tiled, is_total): (bool, bool),
     retention: Retention,
     now_ms: i64,
     notes: &mut Notes,
 ) -> Vec<Option<TimeRange>> {
-    let (mut moved, mut is_short) = (None, false);
+    let (mut moved, mut is_short, mut is_off) = (None, false, false);
     for window in &mut windows {
         let Some(asked) = *window else { continue };
         let (read, is_inside) = match kept(asked, retention, now_ms) {
@@ -172,6 +197,7 @@ fn in_kept_windows(
             StoredRange::Inside(read) => (read, true),
         };
         is_short |= is_inside && is_tiled;
+        is_off |= is_total && !is_tiled && is_distorted(read, asked.length_ms());
         *window = (!is_inside || !is_tiled).then_some(read);
         if read != asked && moved.is_none() {
             moved = Some((asked, read));
@@ -191,6 +217,12 @@ fn in_kept_windows(
         notes.warnings.push(format!(
             "`{}`: the step is shorter than the windows that are kept for that time, so only some \
              points have a value, each for a whole window; use a step of 1h or more",
+            leaf.text
+        ));
+    } else if is_off {
+        notes.warnings.push(format!(
+            "`{}`: minutes are no longer kept for that time, so the value is that of a longer or \
+             shorter range; use `rate`, or a range of whole hours",
             leaf.text
         ));
     }

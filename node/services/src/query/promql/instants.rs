@@ -11,7 +11,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::plan::{days_from, is_distorted};
 use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 
-use super::{Outcome, evaluated, planned, retention_of};
+use super::{Asker, Outcome, evaluated, grows_with_range, planned, retention_of};
 use crate::query::expired_days::telltale_days;
 use crate::query::{CellsQuery, Run};
 
@@ -46,7 +46,7 @@ pub async fn promql_at(run: &Run, text: &str, times_ms: Vec<i64>) -> Result<Inst
     let reads: Vec<(String, Look)> =
         metrics.zip(looks).filter_map(|(metric, look)| metric.zip(look)).collect();
     let last_ms = grid.times_ms.last().copied();
-    let (outcome, notes) = evaluated(run, plan, grid).await?;
+    let (outcome, notes) = evaluated(run, plan, grid, Asker::Alert).await?;
     let series = match outcome {
         Outcome::Value(Value::Vector(series)) => {
             series.into_iter().map(|Series { labels, values }| (labels, values)).collect()
@@ -92,9 +92,7 @@ fn distorted(
     };
     let grids = leaf_grids(node, grid, plan.leaves.len())?;
     for ((leaf, inner), look) in plan.leaves.iter().zip(&grids).zip(looks) {
-        let is_average =
-            leaf.is_rate || matches!(leaf.aggregate, Aggregate::Avg | Aggregate::Quantile { .. });
-        let Some(look) = look.filter(|_| !is_average) else { continue };
+        let Some(look) = look.filter(|_| grows_with_range(leaf)) else { continue };
         let off: Vec<TimeRange> =
             windows(leaf, inner, now_ms).into_iter().flatten().filter(is_off).collect();
         for (found, at_ms) in found.iter_mut().zip(&grid.times_ms) {

@@ -225,3 +225,29 @@ async fn prometheus_ranges_of_any_length_are_answered() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_ranges_over_expired_minutes_count_each_event_once_or_warn() {
+    let node = TestNode::start_with(|c| c.retention.minute = Keep::For(Period::days(7))).await;
+    let day_ms = (node.machine.clock.wall_ms().div_euclid(DAY_MS) - 10) * DAY_MS;
+    let event = |at: i64| json!({"event": "buy", "timestamp": day_ms + at * 5 * MINUTE_MS});
+    let events = Vec::from_iter((0..288).map(event));
+    assert_eq!(node.post_json("/v1/events", &json!(events)).await.counts().1, 288);
+    let (start, end) = (day_ms / 1_000, (day_ms + DAY_MS) / 1_000);
+    for (query, step, total, warns) in [
+        ("increase(buy[5m])", 300, Some(288.0), true),
+        ("count_over_time(buy[30m])", 1_800, Some(288.0), true),
+        ("increase(buy[1h])", 3_600, Some(288.0), false),
+        ("increase(buy[10m])", 300, None, true),
+        ("increase(buy[5m])", 3_600, None, true),
+        ("rate(buy[5m])", 300, None, false),
+    ] {
+        let times = format!("start={}&end={end}&step={step}", start + step);
+        let got =
+            node.get(&format!("/prometheus/api/v1/query_range?query=sum({query})&{times}")).await;
+        let points = got.body["data"]["result"][0]["values"].as_array().expect("points");
+        let sum: f64 = points.iter().map(|point| number(&point[1])).sum();
+        assert!(total.is_none_or(|total| total == sum), "{query}: {sum}");
+        assert_eq!(got.body["warnings"].is_array(), warns, "{query}: {}", got.body["warnings"]);
+    }
+}
