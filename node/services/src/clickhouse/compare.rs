@@ -22,6 +22,9 @@ use crate::lake::Feeder;
 /// with the same day.
 const DIFFERING_MAX: usize = 4_096;
 
+/// Hours are withdrawn together while ClickHouse has at most this many rows of their shard for them.
+const WITHDRAWN_ROWS_MAX: u64 = 100_000;
+
 /// Sums by hour and metric. A day window is stored under its first hour.
 type ByMetric = BTreeMap<(i64, u32), Sums>;
 
@@ -195,6 +198,12 @@ impl Export {
         };
         let here = odd.iter().flat_map(|odd| odd.sums.keys().map(|(hour_ms, _)| *hour_ms));
         let hours: BTreeSet<i64> = theirs.keys().map(|(_, hour_ms)| *hour_ms).chain(here).collect();
+        let rows_of = |shard: ShardId, stretch: Stretch| -> u64 {
+            let hours = theirs.range((shard, stretch.from_ms)..(shard, stretch.to_ms));
+            hours.map(|(_, sums)| sums.windows).sum()
+        };
+        // Each statement takes a while, and an import that was taken back has many hours.
+        let mut replaced: BTreeMap<(ShardId, MetricName), Vec<Stretch>> = BTreeMap::new();
         for hour_ms in hours {
             let hour = Stretch {
                 from_ms: hour_ms,
@@ -247,9 +256,25 @@ impl Export {
                         names.metrics.iter().position(|known| known == name).unwrap_or(usize::MAX);
                     let here =
                         u32::try_from(metric).ok().and_then(|metric| sums.get(&(hour_ms, metric)));
-                    if theirs.windows > here.map_or(0, |here| here.windows) {
-                        self.withdraw_replaced(feeder, names, hour, name, *index).await?;
+                    if theirs.windows <= here.map_or(0, |here| here.windows) {
+                        continue;
                     }
+                    let stretches = replaced.entry((names.shard, name.clone())).or_default();
+                    let joined = |last: &Stretch| Stretch { to_ms: hour.to_ms, ..*last };
+                    let place_of = |ms| self.spreads().place_of(names.shard.0, ms);
+                    let last = stretches.pop_if(|last| {
+                        rows_of(names.shard, joined(last)) <= WITHDRAWN_ROWS_MAX
+                            && place_of(last.from_ms) == place_of(hour_ms)
+                            && !self.is_gone(names, name, joined(last))
+                    });
+                    stretches.push(last.as_ref().map_or(hour, joined));
+                }
+            }
+        }
+        for DifferingShard { names, index, .. } in odd {
+            for ((_, name), stretches) in replaced.iter().filter(|(of, _)| of.0 == names.shard) {
+                for stretch in stretches {
+                    self.withdraw_replaced(feeder, names, *stretch, name, *index).await?;
                 }
             }
         }
