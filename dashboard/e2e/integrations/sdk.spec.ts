@@ -138,6 +138,46 @@ test("a page that is shown from the browser's memory, or by pushState, is a page
   await expect.poll(views).toBe(3);
 });
 
+test("every kind of router is counted, without what follows the page in its address", async ({
+  page,
+  site,
+}) => {
+  site.serve(
+    "/routes",
+    "text/html",
+    `<h1 id="tallymesh">Us</h1>
+     <script src="http://127.0.0.1:7070/sdk/tallymesh.js" data-source="routes"></script>`,
+  );
+  await page.goto(`${site.url}/routes`);
+  await page.evaluate(`(async () => {
+    history.replaceState({}, "", "/home");
+    history.pushState({}, "", "/home#/reset?token=secret");
+    history.pushState({}, "", "/home#/reset?token=other");
+    navigation.addEventListener("navigate", (event) => event.intercept());
+    await navigation.navigate("/shop").finished;
+  })()`);
+  const views = async () => {
+    const path = "/v1/events?metric=page_view&filter=source:routes";
+    const text = await (await fetch(site.node.url + path)).text();
+    return [...text.matchAll(/"page":"(.*?)"/g)].map((found) => found[1]).sort();
+  };
+  await expect.poll(views).toEqual(["/home", "/home#/reset", "/routes", "/shop"]);
+});
+
+test("a visitor and their session end with their user, and only then", async ({ page, site }) => {
+  await page.goto(site.url);
+  await isReady(page);
+  const visits = await page.evaluate<[string | null, string][]>(`
+    [undefined, null, "ada", "ada", undefined, "bob", null].map((user) => {
+      tallymesh.identify(user);
+      tallymesh.track("visited");
+      return ["user", "visitor"].map((name) => localStorage.getItem("tallymesh." + name));
+    })`);
+  const visitors = [...new Set(visits.map(([, visitor]) => visitor))];
+  expect(visits.map(([user]) => user)).toEqual([null, null, "ada", "ada", "ada", "bob", null]);
+  expect(visits.map(([, visitor]) => visitors.indexOf(visitor))).toEqual([0, 0, 0, 0, 0, 1, 2]);
+});
+
 test("what happens while no node answers is counted at the next visit, once", async ({
   context,
   site,

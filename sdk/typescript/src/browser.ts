@@ -26,7 +26,7 @@ function storage(isAllowed: boolean) {
   } catch {}
   return {
     keys: () =>
-      [...new Set([...Object.keys(memory), ...Object.keys(disk)])]
+      [...new Set([memory, disk].flatMap(Object.keys))]
         .filter((key) => key.startsWith(`${PREFIX}q.`))
         .map((key) => key.slice(PREFIX.length + 2)),
     get: (key: string) => memory[PREFIX + key] ?? disk.getItem?.(PREFIX + key),
@@ -36,6 +36,8 @@ function storage(isAllowed: boolean) {
         (disk as Storage).setItem(PREFIX + key, value);
       } catch {
         memory[PREFIX + key] = value;
+        // The next page must not take the previous user for the current one.
+        if (key === "user") disk.removeItem?.(PREFIX + key);
       }
     },
     remove(key: string) {
@@ -72,10 +74,9 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
     onAnswer: options.onAnswer,
     onLost: options.onLost,
   });
-  /** Returns the value stored under this name, creating it if necessary. */
-  const known = (name: string) => {
-    if (!kept.get(name)) kept.set(name, randomId());
-    return kept.get(name);
+  const visitor = () => {
+    if (!kept.get("visitor")) kept.set("visitor", randomId());
+    return kept.get("visitor");
   };
   const session = () => {
     const [id, last] = kept.get("session")?.split(" ") ?? [];
@@ -90,14 +91,17 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
     box,
     () => ({
       session_id: session(),
-      anonymous_id: known("visitor"),
+      anonymous_id: visitor(),
       user_id: kept.get("user"),
       source: options.source ?? "web",
       device_type: device(globalThis.navigator),
     }),
     (user) => {
-      if (user === null) for (const name of ["user", "visitor", "session"]) kept.remove(name);
-      else kept.set("user", `${user}`);
+      // Plain JavaScript passes these while the user is not known yet.
+      if (user === undefined || user === "") return;
+      if ((kept.get("user") ?? `${user}`) !== `${user}`)
+        for (const name of ["user", "visitor", "session"]) kept.remove(name);
+      if (user !== null) kept.set("user", `${user}`);
     },
   );
   if (!page) return tally;
@@ -108,27 +112,28 @@ export function tallymesh<E extends EventMap<E> = AnyEvents>(options: Options = 
    * background does not count as viewed.
    */
   const look = () => {
-    const { pathname, search, hash, hostname } = location;
-    // Some applications keep their pages behind `#/`.
-    const path = /^#!?\//.test(hash) ? pathname + hash : pathname;
+    // Some applications keep their pages behind `#/`. What follows the page there may be secret.
+    const path = location.pathname + (/^#!?\/[^?&=#]*/.exec(location.hash) ?? "");
     if (!options.pages || page.hidden || path === seen) return;
     const from = !seen && page.referrer && new URL(page.referrer).hostname;
-    const campaign = [...new URLSearchParams(search)].filter(([name]) => name.startsWith("utm_"));
+    const query = [...new URLSearchParams(location.search || location.hash.split("?")[1])];
     seen = path;
-    const properties = {
+    (tally as unknown as Client).track("page_view", {
       page: path,
-      ...Object.fromEntries(campaign),
-      ...(from && from !== hostname && { referrer: from }),
-    };
-    (tally as unknown as Client).track("page_view", properties);
+      ...Object.fromEntries(query.filter(([name]) => name.startsWith("utm_"))),
+      ...(from && from !== location.hostname && { referrer: from }),
+    });
   };
   if (options.pages) {
-    const push = history.pushState;
-    history.pushState = function (...to) {
-      push.apply(this, to);
-      look();
-    };
+    for (const name of ["pushState", "replaceState"] as const) {
+      const change = history[name];
+      history[name] = function (...to) {
+        change.apply(this, to);
+        look();
+      };
+    }
     addEventListener("popstate", look);
+    (window as { navigation?: EventTarget }).navigation?.addEventListener("navigatesuccess", look);
   }
   addEventListener("pageshow", (event) => {
     // Restored from the back/forward cache: nothing is loaded, but it still counts as a view.

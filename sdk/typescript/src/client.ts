@@ -55,9 +55,9 @@ export interface Client<E extends EventMap<E> = AnyEvents> {
   /** Never throws, and never waits. */
   track<N extends keyof E & string>(event: N, ...details: Details<E[N]>): void;
   /**
-   * Sets the user for all later events; pass `null` after a logout, which also starts a new
-   * visitor. `properties` describes the user, and metrics can count by them. A `null` property is
-   * removed, and those not mentioned stay unchanged.
+   * Sets the user for all later events; pass `null` after a logout. That, or another user, also
+   * starts a new visitor. `properties` describes the user, and metrics can count by them. A `null`
+   * property is removed, and those not mentioned stay unchanged.
    */
   identify(user: string | number | null, properties?: Record<string, unknown>): void;
   /**
@@ -96,7 +96,7 @@ export function client<E extends EventMap<E>>(
       }),
     identify(user, properties) {
       become(user);
-      if (user !== null && properties)
+      if ((user ?? "") !== "" && properties)
         box.add({ user_id: user, timestamp: Date.now(), properties }, true);
     },
     flush: box.flush,

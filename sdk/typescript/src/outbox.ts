@@ -28,6 +28,8 @@ const ASKED_PAUSE_MAX_MS = 3_600_000;
 const REMEMBERED_MS = 23 * 3_600_000;
 /** How long a batch that never left this machine is kept. */
 const KEPT_MS = 7 * 86_400_000;
+/** How long events wait for the user properties that they are to be counted by. */
+const USER_WAIT_MS = 30_000;
 const FLUSH_MS = 10_000;
 /** How often `flush` checks on batches that another tab is sending. */
 const LOOK_MS = 50;
@@ -83,7 +85,7 @@ export interface Outbox {
 
 /** 128 random bits. `crypto.randomUUID` is missing on pages without TLS. */
 export const randomId = (): string =>
-  Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(36)).join("");
+  [...crypto.getRandomValues(new Uint32Array(4))].map((part) => part.toString(36)).join("");
 
 export function outbox({
   place,
@@ -170,8 +172,8 @@ export function outbox({
     const head = value.indexOf("\n");
     const [first, , address] = value.slice(0, head).split(" ") as [string, string, string];
     const isOfUser = address.includes(PROFILES);
-    const isOld = (since: number, ms: number) => now - since > ms;
-    if (+first ? isOld(+first, REMEMBERED_MS) : isOld(Number.parseInt(key, 36), KEPT_MS)) {
+    const waited = now - Number.parseInt(key, 36);
+    if (+first ? now - +first > REMEMBERED_MS : waited > KEPT_MS) {
       drop(key, "no answer in time");
       return;
     }
@@ -222,10 +224,10 @@ export function outbox({
         } else drop(key, answer.detail ?? `status ${response.status}`);
         return;
       }
-      // Events do not wait for user properties, which the key may not allow or an old node may not
-      // accept. Those are sent again when the claim expires.
-      if (isOfUser) return;
       asked = answer.retry_after_ms || Number(response.headers.get("retry-after")) * 1_000 || 0;
+      // Events wait for user properties only through a brief outage: the key may not allow them,
+      // or an old node may not accept them. They are sent again when the claim expires.
+      if (isOfUser && ((response.status < 500 && !asked) || waited + asked > USER_WAIT_MS)) return;
       why = answer.detail ?? `status ${response.status}`;
       // A server that is down or busy implies nothing about this particular batch.
       if (response.status >= 400 && response.status < 500 && !asked) failed = key;

@@ -11,8 +11,8 @@ declare global {
 }
 
 const waiting = window.tallymesh;
-// A page that has the tag twice counts once.
-if (!waiting || Array.isArray(waiting)) {
+// A page that has the tag twice counts once. An element with the id `tallymesh` is found here, too.
+if (!(waiting as Client | undefined)?.track) {
   const tag = document.currentScript as HTMLScriptElement | null;
   const { url, key, source, pages, storage } = tag?.dataset ?? {};
   const tally = tallymesh({
@@ -25,6 +25,7 @@ if (!waiting || Array.isArray(waiting)) {
   });
   // `window.tallymesh ??= []` and then `push([...])` works before the script is there, and where it
   // is blocked.
-  window.tallymesh = { ...tally, push: (details: Details) => tally.track(...details) };
-  for (const details of waiting ?? []) tally.track(...details);
+  const push = (details: Details) => tally.track(...details);
+  window.tallymesh = { ...tally, push };
+  (waiting as Details[] | undefined)?.forEach?.(push);
 }

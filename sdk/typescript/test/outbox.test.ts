@@ -223,7 +223,26 @@ describe("what is said of a user", () => {
     expect(answers).toHaveLength(2);
   });
 
-  it.each([404, 403, 503, "page"] as const)(
+  it("keeps its place through a brief outage, but not through a long one", async () => {
+    const box = open(memory());
+    node.fates = [503, Response.json({ retry_after_ms: 1_000 }, { status: 429 })];
+    box.add({ event_id: "ada" }, true);
+    box.add(event(0));
+    await vi.advanceTimersByTimeAsync(10_000);
+    expect([...node.counted]).toEqual(["ada", "e0"]);
+
+    vi.stubGlobal("fetch", async (url: string, init: RequestInit) =>
+      url.includes("profiles") ? new Response("", { status: 503 }) : node.fetch(url, init),
+    );
+    for (let i = 1; i < 10; i++) {
+      box.add({ event_id: "bob" }, true);
+      box.add(event(i));
+    }
+    await vi.advanceTimersByTimeAsync(90_000);
+    expect([...node.counted]).toEqual(["ada", ...all(10)]);
+  });
+
+  it.each([404, 403, "page"] as const)(
     "holds up no event after %s, and goes again",
     async (fate) => {
       const place = memory();
