@@ -1,4 +1,5 @@
-//! Encodes rows as JSON, CSV or an Arrow stream. Values look the same in JSON and CSV.
+//! Encodes rows as JSON, CSV or an Arrow stream. Values look the same in JSON and CSV, except that
+//! texts in CSV cannot begin a formula.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use datafusion::arrow::ipc::writer::StreamWriter;
 use datafusion::arrow::record_batch::RecordBatch;
 use datafusion::common::Result;
 use serde_json::{Value, json};
+use tallymesh_protocol::query::answer::no_formula;
 use tallymesh_protocol::sql::Format;
 
 use crate::functions::sketches::shown;
@@ -95,9 +97,9 @@ impl Answer {
             }
             Format::Csv => {
                 let mut writer = csv::Writer::from_writer(Vec::new());
-                writer
-                    .write_record(schema.fields().iter().map(|field| field.name()))
-                    .map_err(outer)?;
+                let names =
+                    schema.fields().iter().map(|field| no_formula(field.name()).into_owned());
+                writer.write_record(names).map_err(outer)?;
                 Out::Csv(Box::new(writer))
             }
             Format::Arrow => Out::Arrow(Box::new(StreamWriter::try_new(Vec::new(), &schema)?)),
@@ -136,6 +138,8 @@ impl Answer {
             .zip(&columns)
             .map(|(field, column)| Cells::new(field, column));
         let cells = cells.collect::<Result<Vec<_>, _>>()?;
+        let kinds = self.schema.fields().iter().map(|field| type_name(field));
+        let are_texts = Vec::from_iter(kinds.map(|kind| matches!(kind, "text" | "list" | "map")));
         for row in 0..batch.num_rows() {
             match &mut self.out {
                 Out::Json(out) => {
@@ -149,8 +153,10 @@ impl Answer {
                     out.push(b']');
                 }
                 Out::Csv(writer) => {
-                    for cell in &cells {
-                        writer.write_field(cell.text(row)?.as_bytes()).map_err(outer)?;
+                    for (cell, is_text) in cells.iter().zip(&are_texts) {
+                        let text = cell.text(row)?;
+                        let text = if *is_text { no_formula(&text) } else { (&*text).into() };
+                        writer.write_field(text.as_bytes()).map_err(outer)?;
                     }
                     writer.write_record(None::<&[u8]>).map_err(outer)?;
                 }
@@ -184,7 +190,21 @@ impl Answer {
 
 #[cfg(test)]
 mod tests {
+    use datafusion::arrow::array::{Int64Array, StringArray};
+
     use super::*;
+
+    #[test]
+    fn texts_in_csv_are_no_formulas_and_numbers_stay_numbers() {
+        let batch = RecordBatch::try_from_iter([
+            ("=page", Arc::new(StringArray::from(vec!["=1+1"])) as ArrayRef),
+            ("n", Arc::new(Int64Array::from(vec![-1]))),
+        ]);
+        let batch = batch.expect("a batch");
+        let mut answer = Answer::new(Format::Csv, &batch.schema()).expect("begins");
+        answer.push(&batch).expect("is written");
+        assert_eq!(answer.finish(false).expect("ends"), b"'=page,n\n'=1+1,-1\n");
+    }
 
     #[test]
     fn columns_are_named_as_people_write_them() {

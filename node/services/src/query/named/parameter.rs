@@ -90,7 +90,7 @@ impl Kind {
                 .map_err(|_| no("2026-01-31")),
             Self::Interval => {
                 let period: Period = text.parse().map_err(|_| no("90m, 24h or 7d"))?;
-                Ok(format!("{} seconds", period.duration().as_secs()).into())
+                Ok(format!("{} seconds", period.duration().as_secs_f64()).into())
             }
         }
     }
@@ -102,7 +102,14 @@ impl Parameter {
     /// # Errors
     /// A message that explains how to declare a parameter.
     pub fn read(declared: &str) -> Result<Self, String> {
-        let (said, about) = declared.split_once(" --").unwrap_or((declared, ""));
+        let is_outside_quotes =
+            |at: &usize| declared[..*at].matches('\'').count().is_multiple_of(2);
+        let comment = declared.match_indices(" --").map(|(at, _)| at).find(is_outside_quotes);
+        // A default without quotes may contain an apostrophe.
+        let is_quoted = declared.split_once('=').is_some_and(|(_, it)| it.trim().starts_with('\''));
+        let comment = if is_quoted { comment } else { declared.find(" --") };
+        let (said, about) =
+            comment.map_or((declared, ""), |at| (&declared[..at], &declared[at + 3..]));
         let (said, default) = said
             .split_once('=')
             .map_or((said, None), |(said, default)| (said, Some(default.trim())));
@@ -162,6 +169,7 @@ mod tests {
             (Kind::Timestamp, "2026-01-31", json!("2026-01-31T00:00:00Z")),
             (Kind::Date, "2026-01-31", json!("2026-01-31")),
             (Kind::Interval, "1h30m", json!("5400 seconds")),
+            (Kind::Interval, "1500ms", json!("1.5 seconds")),
         ] {
             assert_eq!(kind.value(text), Ok(value), "{text}");
         }
@@ -183,6 +191,7 @@ mod tests {
     fn a_default_may_be_quoted() {
         let read = |text: &str| Parameter::read(text).expect(text).default;
         assert_eq!(read("a: text = 'it''s null'"), Some(json!("it's null")));
+        assert_eq!(read("a: text = 'a -- b' -- what it's for"), Some(json!("a -- b")));
         assert_eq!(
             (read("a: text = ''"), read("a: text = null"), read("a: text")),
             (Some(json!("")), Some(json!(null)), None)
