@@ -128,6 +128,42 @@ async fn the_loss_of_a_recovery_reaches_back_to_an_import_that_was_under_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_was_left_behind_does_not_know_the_dates_of_what_it_lacks() {
+    let nodes = cluster_with((0..3).map(|_| Arc::new(RealDisk)).collect(), Some(2)).await;
+    until("all are ready", || nodes.iter().all(|node| node.0.is_ready())).await;
+    let placed = nodes[0].1.state().placement[0].clone();
+    let (left, others): (Vec<_>, Vec<_>) =
+        nodes.iter().partition(|node| node.1.me() == placed.replicas[1]);
+    let (router, cluster, _) = left[0];
+    router.append(vec![(SHARD, batch(0..10))], PATIENCE).await[0].as_ref().expect("appended");
+    until("it has them", || router.local().copy_here(SHARD).is_some_and(|of| of.0 == 10)).await;
+    // Otherwise its replica would be closed as soon as it is no longer needed.
+    let kept_open = router.local().lock_replicas().await;
+    let replicas = others.iter().map(|node| node.1.me()).collect();
+    let moved = MetaCommand::Place { shard: SHARD.0, replicas, from_generation: placed.generation };
+    cluster.propose(moved, PATIENCE).await.expect("is moved");
+    until("it gets no more entries", || {
+        let mut groups = others.iter().filter_map(|node| Some(node.1.replica(SHARD)?.group()));
+        groups.any(|of| {
+            let is_member =
+                of.voters.contains(&cluster.me()) || of.learners.contains(&cluster.me());
+            of.leads && of.joint.is_none() && !is_member
+        })
+    })
+    .await;
+    router.append(vec![(SHARD, batch(10..20))], PATIENCE).await[0].as_ref().expect("appended");
+    let (_, log_time_ms) = router.local().copy_here(SHARD).expect("is open");
+    until("it is far behind", || SystemClock::new().wall_ms() > log_time_ms + 12_000).await;
+
+    futures::future::join_all(others.iter().map(|node| node.0.shutdown())).await;
+    until("they are gone", || cluster.connected().len() == 1).await;
+    let loss = cluster.plan_recovery().await.expect("a plan").shards.remove(0);
+    assert_eq!((loss.events, loss.missing, loss.late_from_ms), (10, Some(10), Some(0)));
+    drop(kept_open);
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn retries_do_not_grow_the_metadata_log_without_end() {
     let (router, cluster, _dir) = survivor().await;
     let meta = cluster.meta().expect("a member");
