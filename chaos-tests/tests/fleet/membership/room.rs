@@ -92,9 +92,15 @@ async fn needs_confirmation(fleet: &Fleet, command: &str) -> Result<()> {
         if said.contains("Shorter: history, by about") { Ok(()) } else { Err(said) }
     });
     told.await?;
-    let result = cluster_command(fleet, command).await;
-    ensure!(result.as_ref().is_err_and(|said| said.contains("--yes")), "{command}: {result:?}");
-    Ok(())
+    // After a kill, the shards of that node need a moment for their elections.
+    let asked =
+        fleet.until("it asks for confirmation", PATIENCE, async || {
+            match cluster_command(fleet, command).await {
+                Err(said) if said.contains("--yes") => Ok(()),
+                result => Err(format!("{command}: {result:?}")),
+            }
+        });
+    asked.await.map(drop)
 }
 
 /// Runs `tallymesh cluster` against the first node. Returns its stderr, as an error if it fails.
