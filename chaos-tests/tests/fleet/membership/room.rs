@@ -93,14 +93,17 @@ async fn needs_confirmation(fleet: &Fleet, command: &str) -> Result<()> {
     });
     told.await?;
     // After a kill, the shards of that node need a moment for their elections.
-    let asked =
-        fleet.until("it asks for confirmation", PATIENCE, async || {
-            match cluster_command(fleet, command).await {
-                Err(said) if said.contains("--yes") => Ok(()),
-                result => Err(format!("{command}: {result:?}")),
-            }
-        });
-    asked.await.map(drop)
+    let mut result = Ok(String::new());
+    let answered = fleet.until("every shard has a majority", PATIENCE, async || {
+        result = cluster_command(fleet, command).await;
+        match &result {
+            Err(said) if said.contains("no majority at the moment") => Err(said.clone()),
+            _ => Ok(()),
+        }
+    });
+    answered.await?;
+    ensure!(result.as_ref().is_err_and(|said| said.contains("--yes")), "{command}: {result:?}");
+    Ok(())
 }
 
 /// Runs `tallymesh cluster` against the first node. Returns its stderr, as an error if it fails.
