@@ -96,20 +96,28 @@ impl Kind {
     }
 }
 
+/// Splits a declaration at the first ` --` outside of a quoted default.
+fn split_comment(declared: &str) -> (&str, &str) {
+    let (head, _) = declared.split_once(" --").unwrap_or((declared, ""));
+    // A default without quotes may contain an apostrophe.
+    let is_quoted = head.split_once('=').is_some_and(|(_, it)| it.trim().starts_with('\''));
+    let mut is_inside = false;
+    for (at, letter) in declared.char_indices() {
+        is_inside ^= is_quoted && letter == '\'';
+        if !is_inside && let Some(about) = declared[at..].strip_prefix(" --") {
+            return (&declared[..at], about);
+        }
+    }
+    (declared, "")
+}
+
 impl Parameter {
     /// Parses a declaration such as `days: integer = 30 -- how far back`.
     ///
     /// # Errors
     /// A message that explains how to declare a parameter.
     pub fn read(declared: &str) -> Result<Self, String> {
-        let is_outside_quotes =
-            |at: &usize| declared[..*at].matches('\'').count().is_multiple_of(2);
-        let comment = declared.match_indices(" --").map(|(at, _)| at).find(is_outside_quotes);
-        // A default without quotes may contain an apostrophe.
-        let is_quoted = declared.split_once('=').is_some_and(|(_, it)| it.trim().starts_with('\''));
-        let comment = if is_quoted { comment } else { declared.find(" --") };
-        let (said, about) =
-            comment.map_or((declared, ""), |at| (&declared[..at], &declared[at + 3..]));
+        let (said, about) = split_comment(declared);
         let (said, default) = said
             .split_once('=')
             .map_or((said, None), |(said, default)| (said, Some(default.trim())));
@@ -192,6 +200,7 @@ mod tests {
         let read = |text: &str| Parameter::read(text).expect(text).default;
         assert_eq!(read("a: text = 'it''s null'"), Some(json!("it's null")));
         assert_eq!(read("a: text = 'a -- b' -- what it's for"), Some(json!("a -- b")));
+        assert_eq!(read("a: text = it's -- a = 'b'"), Some(json!("it's")));
         assert_eq!(
             (read("a: text = ''"), read("a: text = null"), read("a: text")),
             (Some(json!("")), Some(json!(null)), None)
