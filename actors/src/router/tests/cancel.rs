@@ -64,9 +64,11 @@ async fn cancelled_or_abandoned_query_stops_computing() {
         let (release, applying) = busy(&router);
         let query = router.queries().begin(about.clone());
         let answered = query.progress().answered.clone();
+        let (is_working, ended) = tokio::sync::oneshot::channel::<()>();
         let asking = {
             let (router, answered) = (router.clone(), answered.clone());
             async move {
+                let _is_working = is_working;
                 router
                     .query_with_progress(count_query(), TIMEOUT, Partial::Fail, answered)
                     .await
@@ -104,6 +106,9 @@ async fn cancelled_or_abandoned_query_stops_computing() {
             applying.join().expect("no panic");
             continue;
         }
+        // Killing an actor only sends it a signal. Shards that are free before it arrives are read.
+        let ended = tokio::time::timeout(TIMEOUT, ended).await;
+        ended.expect("the work ends while the shards are busy").expect_err("it is dropped");
         drop(release);
         applying.join().expect("no panic");
         drop(all_query_permits(&router).await);
