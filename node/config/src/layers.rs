@@ -172,6 +172,8 @@ pub(super) fn assign(
         )));
     };
     let parsed = format!("v = {text}").parse::<Table>().ok().and_then(|mut t| t.remove("v"));
+    // Programs that call the API write a table as a JSON object.
+    let parsed = parsed.or_else(|| serde_json::from_str(text).ok().map(Value::Table));
     let value = match parsed {
         // A text setting whose value looks like a number or a date stays text.
         Some(v) if default.is_str() && !v.is_str() && !v.is_table() && !v.is_array() => {

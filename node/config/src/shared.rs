@@ -224,6 +224,13 @@ mod tests {
     }
 
     #[test]
+    fn a_table_may_be_written_in_json() {
+        let with = |text| Config::default().with_shared(&set(&[("retention.metrics", text)]));
+        let in_json = with(r#"{"buy":{"raw":"1y"}}"#).expect("valid");
+        assert_eq!(in_json, with(r#"{ buy = { raw = "1y" } }"#).expect("valid"));
+    }
+
+    #[test]
     fn a_few_minutes_of_raw_events_are_refused_unless_the_cluster_has_them() {
         let mut config = Config::default();
         config.retention.raw = Keep::For(Period::minutes(6));
