@@ -22,7 +22,7 @@ use tallymesh_promql::series::{
 use tallymesh_promql::{Failure, Notes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::limits::QUERY_TIMEOUT_MS_MAX;
-use tallymesh_protocol::query::plan::{days_from, is_distorted, kept_around, plan_windows};
+use tallymesh_protocol::query::plan::{days_from, is_distorted, kept_around};
 use tallymesh_protocol::query::prepared::{Gathered, PreparedQuery};
 use tallymesh_protocol::query::request::{Aggregate, TimeRange};
 use tallymesh_protocol::retention::Retention;
@@ -296,21 +296,10 @@ async fn fetch(
     }
     match ask_of_leaf(run, &leaf, &fetch, &distinct, with_silent, now_ms).await {
         Ok((prepared, gathered, presence)) => {
-            let reads_lost = run.lost(&prepared).is_some();
-            notes.reads_lost |= reads_lost;
-            if (gathered.is_cut() && !reads_lost)
-                || plan_windows(&distinct, retention_of(run, [&leaf]), now_ms)?
-                    .kept_since_ms
-                    .is_some()
-            {
-                notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));
-            }
-            notes.warnings.extend(beyond_budget(&leaf, &gathered));
-            notes.warnings.extend(run.warnings(&prepared));
-            // Not a warning, which alert rules would take for an unknown metric.
-            let selector = &prepared.current.shard_query.metric;
-            let share = share_kept(&agreed, &run.caller().tenant, selector, [&gathered]);
-            notes.infos.extend(sampling_note(&leaf, share));
+            let of_data = caveats(run, &leaf, &prepared, &gathered);
+            notes.reads_lost |= of_data.reads_lost;
+            notes.warnings.extend(of_data.warnings);
+            notes.infos.extend(of_data.infos);
             Ok(Some(LeafData { leaf, fetch, windows, prepared, gathered, presence }))
         }
         Err(problem) if problem.code == ErrorCode::UnknownMetric => {
@@ -323,6 +312,22 @@ async fn fetch(
         }
         Err(problem) => Err(at_leaf(problem, &leaf)),
     }
+}
+
+/// What a reader has to know about the data that was read for a leaf.
+fn caveats(run: &Run, leaf: &Leaf, prepared: &Arc<PreparedQuery>, gathered: &Gathered) -> Notes {
+    let reads_lost = run.lost(prepared).is_some();
+    let mut notes = Notes { reads_lost, ..Notes::default() };
+    if (gathered.is_cut() && !reads_lost) || prepared.current.plan.kept_since_ms.is_some() {
+        notes.warnings.push(format!("`{}` begins before the data that is kept", leaf.text));
+    }
+    notes.warnings.extend(beyond_budget(leaf, gathered));
+    notes.warnings.extend(run.warnings(prepared));
+    // Not a warning, which alert rules would take for an unknown metric.
+    let selector = &prepared.current.shard_query.metric;
+    let share = share_kept(&run.service().agreed(), &run.caller().tenant, selector, [gathered]);
+    notes.infos.extend(sampling_note(leaf, share));
+    notes
 }
 
 fn sampling_note(leaf: &Leaf, share: f64) -> Option<String> {
@@ -366,8 +371,13 @@ async fn ask_of_leaf(
     let mut looked_at: Vec<TimeRange> = windows.iter().map(|window| presence(*window)).collect();
     if matches!(leaf.aggregate, Aggregate::Count | Aggregate::Events | Aggregate::Sum) {
         looked_at.extend(windows);
-        let (prepared, gathered) = ask(run, &leaf.aggregate, fetch, &looked_at, now_ms).await?;
-        return Ok((prepared, gathered, LeafPresence::SameCells));
+        let (seen, cells) = ask(run, &leaf.aggregate, fetch, &looked_at, now_ms).await?;
+        if caveats(run, leaf, &seen, &cells) == Notes::default() {
+            return Ok((seen, cells, LeafPresence::SameCells));
+        }
+        // The caveats have to describe the windows, not the days before them.
+        let (prepared, gathered) = ask(run, &leaf.aggregate, fetch, windows, now_ms).await?;
+        return Ok((prepared, gathered, LeafPresence::Cells(seen, Box::new(cells))));
     }
     // Sets of users are too large to read merely to check whether a series exists, so a second
     // query reads counts for that.

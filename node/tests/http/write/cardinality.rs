@@ -3,6 +3,7 @@
 
 use serde_json::{Value, json};
 use tallymesh_protocol::definition::MetricDefinition;
+use tallymesh_protocol::time::{DAY_MS, MINUTE_MS};
 
 use crate::http::harness::TestNode;
 
@@ -271,4 +272,28 @@ async fn keys_without_end_cost_no_memory_without_end() {
         .filter(|l| l.starts_with("tallymesh_metric_keys{"))
         .count();
     assert_eq!(series, 50);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn promql_warns_of_the_range_asked_for_and_not_of_the_days_before() {
+    let node = small_budget().await;
+    let now_ms = node.machine.clock.wall_ms();
+    let clicks = async |ago_ms: i64, countries: &[&str]| {
+        let click =
+            |country| json!({"event": "click", "country": country, "timestamp": now_ms - ago_ms});
+        send(&node, &countries.iter().map(click).collect::<Vec<_>>()).await;
+    };
+    clicks(2 * DAY_MS, &["DE", "FR", "US"]).await;
+    clicks(30 * MINUTE_MS, &["JP"]).await;
+    clicks(5 * MINUTE_MS, &["DE"]).await;
+    let increase = async |range: &str| {
+        let query = format!("sum by (country_code) (increase(click[{range}]))");
+        node.get(&format!("/prometheus/api/v1/query?query={query}")).await.body
+    };
+    let hour = increase("1h").await;
+    assert!(hour["warnings"][0].as_str().is_some_and(|text| text.contains("50.00 %")), "{hour}");
+    let lately = increase("10m").await;
+    assert_eq!(lately["warnings"], Value::Null, "{lately}");
+    let series = lately["data"]["result"].as_array().expect("series");
+    assert_eq!(series.len(), 4, "silent countries are still there: {lately}");
 }
