@@ -359,6 +359,9 @@ pub fn no_formula(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
+/// Begins a CSV file for spreadsheets. Excel does not read UTF-8 without it.
+pub const BYTE_ORDER_MARK: &str = "\u{feff}";
+
 /// A field of a CSV file (RFC 4180). It is quoted if any spreadsheet may need it, because not all
 /// of them use commas.
 pub fn csv_field(text: &str) -> Cow<'_, str> {

@@ -115,6 +115,8 @@ pub enum Format {
     #[default]
     Json,
     Csv,
+    /// CSV for spreadsheets: with a byte order mark, and times in a form that they recognise.
+    Sheet,
     Arrow,
 }
 

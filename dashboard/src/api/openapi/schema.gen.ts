@@ -26119,8 +26119,8 @@ export interface operations {
     post_sql: {
         parameters: {
             query?: {
-                /** @description Response format. It can also be set with the `Accept` header. For CSV and Arrow, the receipt is returned in a header. */
-                format?: "json" | "csv" | "arrow";
+                /** @description Response format. It can also be set with the `Accept` header. For CSV and Arrow, the receipt is returned in a header. `sheet` is CSV for spreadsheets: its last lines say if it is incomplete. */
+                format?: "json" | "csv" | "sheet" | "arrow";
             };
             header?: never;
             path?: never;

@@ -132,9 +132,10 @@ parameters! {
         ParameterIn::Query,
         "format",
         "Response format. It can also be set with the `Accept` header. For CSV and Arrow, the \
-         receipt is returned in a header.",
+         receipt is returned in a header. `sheet` is CSV for spreadsheets: its last lines say if it \
+         is incomplete.",
         false,
-        json!({"type": "string", "enum": ["json", "csv", "arrow"], "default": "json"}),
+        json!({"type": "string", "enum": ["json", "csv", "sheet", "arrow"], "default": "json"}),
     )];
     SchemaParameters: vec![parameter(
         ParameterIn::Query,

@@ -14,6 +14,7 @@ use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde_json::Value;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::query::answer::{csv_field, no_formula};
 use tallymesh_protocol::query::sql::Format;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -144,10 +145,11 @@ fn format(asked: Option<&str>, headers: &HeaderMap) -> Result<Format, Problem> {
     match asked {
         Some("json") => Ok(Format::Json),
         Some("csv") => Ok(Format::Csv),
+        Some("sheet") => Ok(Format::Sheet),
         Some("arrow") => Ok(Format::Arrow),
         Some(other) => Err(Problem::new(
             ErrorCode::BadParameter,
-            format!("`format={other}` is not supported; use json, csv or arrow"),
+            format!("`format={other}` is not supported; use json, csv, sheet or arrow"),
         )
         .field("format")),
         None if accepts("text/csv") => Ok(Format::Csv),
@@ -158,14 +160,19 @@ fn format(asked: Option<&str>, headers: &HeaderMap) -> Result<Format, Problem> {
 
 pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response {
     let Answer { rows, mut receipt, held } = answer;
+    let warnings = Vec::from_iter(receipt.warnings());
     if format != Format::Json {
         receipt.uncounted.truncate(HEADER_GAPS_MAX);
     }
     let receipt = in_ascii(&serde_json::to_string(&receipt).unwrap_or_default());
-    let end = if format == Format::Json {
-        format!(",\"took_ms\":{took_ms},\"receipt\":{receipt}}}")
-    } else {
-        String::new()
+    let end = match format {
+        Format::Json => format!(",\"took_ms\":{took_ms},\"receipt\":{receipt}}}"),
+        // Spreadsheets do not read headers.
+        Format::Sheet => {
+            let line = |why| format!("{}\n", csv_field(&no_formula(&format!("INCOMPLETE: {why}"))));
+            warnings.iter().map(line).collect()
+        }
+        Format::Csv | Format::Arrow => String::new(),
     };
     // The length lets a client notice a broken connection, even behind a proxy that uses HTTP/1.0.
     let length = HttpBody::size_hint(rows.body()).exact().map(|bytes| bytes + end.len() as u64);
@@ -177,7 +184,7 @@ pub(super) fn respond(answer: Answer, format: Format, took_ms: u64) -> Response 
     }));
     let of = match format {
         Format::Json => "application/json",
-        Format::Csv => "text/csv; charset=utf-8",
+        Format::Csv | Format::Sheet => "text/csv; charset=utf-8",
         Format::Arrow => ARROW,
     };
     let mut response =

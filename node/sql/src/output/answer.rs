@@ -10,7 +10,7 @@ use datafusion::arrow::ipc::writer::StreamWriter;
 use datafusion::arrow::record_batch::RecordBatch;
 use datafusion::common::Result;
 use serde_json::{Value, json};
-use tallymesh_protocol::query::answer::no_formula;
+use tallymesh_protocol::query::answer::{BYTE_ORDER_MARK, no_formula};
 use tallymesh_protocol::sql::Format;
 
 use crate::functions::sketches::shown;
@@ -24,6 +24,7 @@ pub const ANSWER_BYTES_MAX: usize = 64 << 20;
 pub struct Answer {
     schema: Arc<Schema>,
     out: Out,
+    is_sheet: bool,
     pub rows: usize,
 }
 
@@ -86,6 +87,7 @@ impl Answer {
             }
         };
         let schema = Arc::new(Schema::new(schema.fields().iter().map(field).collect::<Vec<_>>()));
+        let is_sheet = format == Format::Sheet;
         let out = match format {
             Format::Json => {
                 let columns: Vec<Value> = schema
@@ -95,8 +97,9 @@ impl Answer {
                     .collect();
                 Out::Json(format!("{{\"columns\":{},\"rows\":[", Value::from(columns)).into_bytes())
             }
-            Format::Csv => {
-                let mut writer = csv::Writer::from_writer(Vec::new());
+            Format::Csv | Format::Sheet => {
+                let start = if is_sheet { BYTE_ORDER_MARK } else { "" };
+                let mut writer = csv::Writer::from_writer(Vec::from(start));
                 let names =
                     schema.fields().iter().map(|field| no_formula(field.name()).into_owned());
                 writer.write_record(names).map_err(outer)?;
@@ -104,7 +107,7 @@ impl Answer {
             }
             Format::Arrow => Out::Arrow(Box::new(StreamWriter::try_new(Vec::new(), &schema)?)),
         };
-        Ok(Self { schema, out, rows: 0 })
+        Ok(Self { schema, out, is_sheet, rows: 0 })
     }
 
     pub fn is_too_large(&self) -> bool {
@@ -138,8 +141,7 @@ impl Answer {
             .zip(&columns)
             .map(|(field, column)| Cells::new(field, column));
         let cells = cells.collect::<Result<Vec<_>, _>>()?;
-        let kinds = self.schema.fields().iter().map(|field| type_name(field));
-        let are_texts = Vec::from_iter(kinds.map(|kind| matches!(kind, "text" | "list" | "map")));
+        let kinds = Vec::from_iter(self.schema.fields().iter().map(|field| type_name(field)));
         for row in 0..batch.num_rows() {
             match &mut self.out {
                 Out::Json(out) => {
@@ -153,9 +155,15 @@ impl Answer {
                     out.push(b']');
                 }
                 Out::Csv(writer) => {
-                    for (cell, is_text) in cells.iter().zip(&are_texts) {
+                    for (cell, kind) in cells.iter().zip(&kinds) {
                         let text = cell.text(row)?;
-                        let text = if *is_text { no_formula(&text) } else { (&*text).into() };
+                        let text = match *kind {
+                            "text" | "list" | "map" => no_formula(&text),
+                            "timestamp" if self.is_sheet => {
+                                text.trim_end_matches('Z').replace('T', " ").into()
+                            }
+                            _ => (&*text).into(),
+                        };
                         writer.write_field(text.as_bytes()).map_err(outer)?;
                     }
                     writer.write_record(None::<&[u8]>).map_err(outer)?;

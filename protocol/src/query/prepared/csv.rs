@@ -12,11 +12,8 @@ use jiff::Timestamp;
 
 use super::PreparedQuery;
 use crate::filter::EMPTY_TEXT;
-use crate::query::answer::{Answer, Covered, csv_field, no_formula};
+use crate::query::answer::{Answer, BYTE_ORDER_MARK, Covered, csv_field, no_formula};
 use crate::query::request::{StepWidth, Zone};
-
-/// Makes spreadsheets read the file as UTF-8.
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reader {
@@ -39,6 +36,11 @@ impl PreparedQuery {
         if answer.cursor.is_some() {
             let more = format!("There are more rows: these are the first {}", answer.data.len());
             push_line(&mut out, std::iter::once(more.as_str()));
+        }
+        if answer.receipt.sampled < 1.0 {
+            let percent = (answer.receipt.sampled * 1e6).round() / 1e4;
+            let note = format!("SAMPLED: {percent} % of the events were kept");
+            push_line(&mut out, std::iter::once(note.as_str()));
         }
         if let Some(warning) = answer.receipt.warning() {
             push_line(&mut out, std::iter::once(warning.as_str()));

@@ -87,7 +87,7 @@ fn operation(query: &Listed) -> Value {
     let format = json!({
         "name": "format",
         "in": "query",
-        "schema": {"type": "string", "enum": ["json", "csv"], "default": "json"}
+        "schema": {"type": "string", "enum": ["json", "csv", "sheet"], "default": "json"}
     });
     let rows = json!({"$ref": "#/components/schemas/Rows"});
     let problem = json!({"$ref": "#/components/schemas/Problem"});

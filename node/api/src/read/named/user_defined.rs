@@ -318,7 +318,8 @@ fn statement(
             format = match text.as_str() {
                 "json" => Format::Json,
                 "csv" => Format::Csv,
-                _ => return Err(bad("format", "`format` is json or csv".to_owned())),
+                "sheet" => Format::Sheet,
+                _ => return Err(bad("format", "`format` is json, csv or sheet".to_owned())),
             };
             continue;
         }

@@ -47,7 +47,7 @@ impl Engine for Echo {
                     media_type: HeaderValue::from_static("application/json"),
                     body: rows.to_string().into(),
                 },
-                Format::Csv | Format::Arrow => EncodedRows {
+                Format::Csv | Format::Sheet | Format::Arrow => EncodedRows {
                     receipt: None,
                     media_type: HeaderValue::from_static("text/csv"),
                     body: "parameters\r\n".into(),
@@ -97,7 +97,7 @@ async fn a_file_is_answered_with_values_of_its_types_and_kept_as_long_as_it_says
         ("source=a&source=b", "source", "twice"),
         ("source=a&days=soon", "days", "whole number"),
         ("source=a&day=7", "day", "there are days, source, format"),
-        ("source=a&format=xml", "format", "json or csv"),
+        ("source=a&format=xml", "format", "json, csv or sheet"),
     ] {
         let refused = node.get(&format!("/v1/named/daily?{query}")).await;
         assert_eq!(

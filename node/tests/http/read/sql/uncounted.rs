@@ -65,6 +65,14 @@ async fn the_receipt_names_uncounted_times_unless_the_filters_exclude_them() {
             lacks(10, 21)
         );
     }
+    let sheet = node.request(Method::GET, "/v1/named/sales?format=sheet").send().await;
+    let sheet = sheet.expect("answers").text().await.expect("UTF-8");
+    let last = sheet.lines().last().expect("a line");
+    assert!(last.contains("INCOMPLETE: ") && last.contains("käufe"), "{sheet}");
+    let whole = node.request(Method::POST, "/v1/sql?format=sheet");
+    let whole = whole.body("select timestamp '2026-01-10T08:30:00Z' as at, 'TZ' as land").send();
+    let whole = whole.await.expect("answers").bytes().await.expect("is read");
+    assert_eq!(whole, "\u{feff}at,land\n2026-01-10 08:30:00,TZ\n");
 
     let replay = json!({"metric": "käufe", "from": "2026-01-01T00:00:00Z"});
     assert!(node.post_json("/v1/replays", &replay).await.is_ok());
