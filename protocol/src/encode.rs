@@ -25,7 +25,7 @@ use crate::definition::{CompiledDefinition, DefinitionSet, FieldRef};
 use crate::event::batch::{NO_IDENTITY, NO_VALUE};
 use crate::event::parse::{PropertyReader, bounded, field_text};
 use crate::event::visitor::Visitor;
-use crate::event::{Event, Rejection};
+use crate::event::{Event, Rejection, person};
 use crate::hash::{IdentityKeys, ShardId, event_hash, key_hash, shard_of_event, shifted};
 use crate::hot::HotEvents;
 use crate::key::{KeyView, MetricKind, begin_key, encode_key, end_key};
@@ -289,7 +289,7 @@ impl BatchEncoder {
             event.session_id.as_ref().map_or(NO_IDENTITY, |id| self.identities.session(id));
         let mut weight = event.weight;
         if let Some(sampling) = &self.sampling {
-            let person = if user == NO_IDENTITY { session } else { user };
+            let person = person::sampled_as(event, &self.identities, user, session);
             match sampling.keep(&event.name, id, person, weight) {
                 Some(kept) => weight = kept,
                 None => {

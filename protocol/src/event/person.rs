@@ -28,6 +28,17 @@ pub fn real(id: Option<&str>) -> Option<&str> {
     id.filter(|id| !PLACEHOLDERS.contains(id))
 }
 
+/// The hash by which an event is sampled with the others of its person; 0 for nobody. `user` and
+/// `session` are the hashes of the event's ids, which may be placeholders.
+pub(crate) fn sampled_as(event: &Event<'_>, keys: &IdentityKeys, user: u64, session: u64) -> u64 {
+    match (real(event.user_id.as_deref()), real(event.anonymous_id.as_deref())) {
+        (Some(_), _) => user,
+        (None, Some(_)) if event.user_id.is_none() => user,
+        (None, Some(device)) => keys.anonymous(device),
+        (None, None) => real(event.session_id.as_deref()).map_or(0, |_| session),
+    }
+}
+
 /// Who caused an event, as numbers of people ([`person_of`]); 0 for nobody.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Actor {

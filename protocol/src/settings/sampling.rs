@@ -1,6 +1,6 @@
 //! Decides which events of a sampled name are kept. Those that are kept get a higher weight, to
-//! stand for the dropped ones. The decision depends only on the event id, or on the user, so that
-//! it is the same when an event is sent again.
+//! stand for the dropped ones. The decision depends only on the weight, and the event id or the
+//! user, so that it is the same when an event is sent again.
 
 use std::collections::BTreeMap;
 
@@ -47,9 +47,12 @@ impl Sampling {
         let by_person = self.people.get(event);
         let Some(&share) = self.events.get(event).or(by_person) else { return Some(weight) };
         let share = share.max(weight.least_share());
+        // A stored event may be taken back and sent again, with the weight that it got here. The
+        // same hash would keep it for certain, and multiply its weight once more.
+        let seed = SEED ^ weight.millionths() ^ Weight::default().millionths();
         let hash = match by_person {
-            Some(_) if person != 0 => xxh3_64_with_seed(&person.to_le_bytes(), SEED),
-            _ => xxh3_64_with_seed(&id.to_le_bytes(), SEED),
+            Some(_) if person != 0 => xxh3_64_with_seed(&person.to_le_bytes(), seed),
+            _ => xxh3_64_with_seed(&id.to_le_bytes(), seed),
         };
         let place = (u128::from(hash) * u128::from(WHOLE)) >> 64;
         (place < u128::from(share)).then(|| weight.as_sample(share))
@@ -103,6 +106,18 @@ mod tests {
             (EVENTS as f64, EVENTS as usize)
         );
         assert_eq!(kept(&sampling(&[("other", 1)], &[]), ids()), (EVENTS as f64, EVENTS as usize));
+    }
+
+    #[test]
+    fn stored_events_that_are_sent_again_stand_for_the_same_number() {
+        const EVENTS: u64 = 200_000;
+        let tenth = [("move", 100_000)];
+        for sampling in [sampling(&tenth, &[]), sampling(&[], &tenth)] {
+            let keep = |n: u64, weight| sampling.keep("move", n.into(), n, weight);
+            let twice = (1..=EVENTS).filter_map(|n| keep(n, keep(n, Weight::default())?));
+            let count = twice.map(Weight::millionths).sum::<u64>() / WEIGHT_ONE;
+            assert!(count.abs_diff(EVENTS) < EVENTS / 10, "{count} by {sampling:?}");
+        }
     }
 
     #[test]

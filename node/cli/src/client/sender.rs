@@ -148,6 +148,8 @@ struct IngestAnswer {
     count: u64,
     duplicates: u64,
     #[serde(default)]
+    left_out: u64,
+    #[serde(default)]
     generated_ids: u64,
     #[serde(default)]
     without_time: u64,
@@ -185,6 +187,8 @@ pub struct Totals {
     pub accepted: u64,
     pub duplicates: u64,
     pub rejected: u64,
+    /// Events that the node left out, by sampling or as those of bots.
+    pub not_kept: u64,
     pub generated_ids: u64,
     /// Events without a time, which were counted at the time of their arrival.
     pub without_time: u64,
@@ -204,6 +208,7 @@ impl Totals {
         self.accepted += other.accepted;
         self.duplicates += other.duplicates;
         self.rejected += other.rejected;
+        self.not_kept += other.not_kept;
         self.generated_ids += other.generated_ids;
         self.without_time += other.without_time;
         self.beyond_horizon += other.beyond_horizon;
@@ -446,6 +451,7 @@ fn totals(batch: &Batch, answer: IngestAnswer, retries: u64) -> Totals {
         accepted: answer.count,
         duplicates: answer.duplicates,
         rejected: answer.rejected_total.unwrap_or(answer.rejected.len() as u64),
+        not_kept: answer.left_out,
         generated_ids: answer.generated_ids,
         without_time: answer.without_time,
         beyond_horizon: answer.beyond_horizon,

@@ -211,6 +211,7 @@ async fn csv(client: &Client, args: &QueryArgs) -> Result<(), CliError> {
         if let Some(receipt) = receipt
             && (!receipt.complete
                 || receipt.rounded
+                || receipt.sampled < 1.0
                 || receipt.other_share > 0.0
                 || receipt.lacks_forgotten)
         {

@@ -325,7 +325,7 @@ fn caveats(run: &Run, leaf: &Leaf, prepared: &Arc<PreparedQuery>, gathered: &Gat
     notes.warnings.extend(run.warnings(prepared));
     // Not a warning, which alert rules would take for an unknown metric.
     let selector = &prepared.current.shard_query.metric;
-    let share = share_kept(&run.service().agreed(), &run.caller().tenant, selector, [gathered]);
+    let share = share_kept(&run.service().agreed(), &run.caller().tenant, selector, Some(gathered));
     notes.infos.extend(sampling_note(leaf, share));
     notes
 }

@@ -302,8 +302,12 @@ impl Run {
             least
         } else {
             let metric = &prepared.current.shard_query.metric;
-            let counted = [&current].into_iter().chain(&earlier);
-            share_kept(&self.service.agreed(), &self.caller.tenant, metric, counted)
+            let (agreed, tenant) = (self.service.agreed(), &self.caller.tenant);
+            // An empty range only has the setting to go by, so the counts of the other come first.
+            let ranges = [&current].into_iter().chain(&earlier);
+            let counted = ranges.filter(|range| !range.merged().cells.is_empty());
+            let shares = counted.map(|range| share_kept(&agreed, tenant, metric, Some(range)));
+            shares.reduce(f64::min).unwrap_or_else(|| share_kept(&agreed, tenant, metric, None))
         };
         let (fresh_ms, took_ms) = (fresh.as_millis() as u64, self.age().as_millis() as u64);
         let cells: usize = [&current]

@@ -24,11 +24,11 @@ const CONCURRENT_NAMES_MAX: usize = 4;
 
 /// The share of events that sampling has kept; 1 if nothing was sampled. It is derived from the
 /// counted weights, because the sampling rate may have changed within the range.
-pub fn share_kept<'g>(
+pub fn share_kept(
     agreed: &Agreed,
     tenant: &Tenant,
     metric: &MetricSelector,
-    gathered: impl IntoIterator<Item = &'g Gathered>,
+    gathered: Option<&Gathered>,
 ) -> f64 {
     let sampling = &agreed.intake().sampling;
     if sampling.is_empty() {
@@ -112,7 +112,7 @@ impl Weights<'_> {
             self.count_around(name, range, until).await.unwrap_or((None, false))
         };
         let metric = MetricSelector::Event(name.to_owned());
-        let share = share_kept(self.agreed, &self.caller.tenant, &metric, &counted);
+        let share = share_kept(self.agreed, &self.caller.tenant, &metric, counted.as_ref());
         (has_read_all || share < 1.0).then_some(share)
     }
 

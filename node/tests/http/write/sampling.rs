@@ -2,6 +2,7 @@
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use tallymesh_protocol::time::MINUTE_MS;
 
 use crate::http::harness::{TestNode, answer};
 
@@ -62,6 +63,32 @@ async fn counts_and_sums_stand_for_all_and_a_resend_is_decided_alike() {
         values["count"] == json!(10 * kept + 1) && sampled > 0.1 && sampled < 0.2,
         "{values} {sampled}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn visitors_with_a_placeholder_for_a_user_are_not_sampled_as_one() {
+    let node = TestNode::start().await;
+    node.set(json!({"sampling.people": "{ move = 0.5 }"})).await;
+    let event =
+        |n| json!({"event": "move", "user_id": "undefined", "anonymous_id": format!("a{n}")});
+    let events = Value::from_iter((0..1_000).map(event));
+    let (_, kept, ..) = node.post_json("/v1/events", &events).await.counts();
+    assert!((400..600).contains(&kept), "{kept}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_comparison_and_its_sheet_tell_the_lower_share() {
+    let node = TestNode::start().await;
+    let before_ms = node.machine.clock.wall_ms() - 90 * MINUTE_MS;
+    for (share, event) in
+        [(0.1, json!({"event": "move", "timestamp": before_ms})), (1.0, json!({"event": "move"}))]
+    {
+        node.set(json!({"sampling.events": format!("{{ move = {share} }}")})).await;
+        assert!(node.post_json("/v1/events", &json!(vec![event; 1_000])).await.is_ok());
+    }
+    let sheet = node.get("/v1/query?metric=move&range=1h&compare=previous&format=sheet").await;
+    let text = sheet.body.as_str().expect("a table");
+    assert!(text.ends_with("\r\nSAMPLED: 10 % of the events were kept\r\n"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -183,10 +183,10 @@ fn shards(cluster: &Cluster, paint: Paint) -> String {
             ));
             break;
         }
-        let from = from.as_ref().map(|from| format!(" since {from}")).unwrap_or_default();
+        let from = from.as_ref().map(|from| format!(", from {from} on")).unwrap_or_default();
         text.push_str(&format!(
             "            {}\n",
-            printable(&format!("{event} is counted by {shards} shards{from}"))
+            printable(&format!("{event} is counted by {shards} shards together{from}"))
         ));
     }
     text
@@ -341,8 +341,11 @@ mod tests {
         };
         cluster.hot_events = (0..7).map(hot).collect();
         let text = picture(&cluster, Paint::NONE);
-        assert!(text.contains("e0 is counted by 4 shards\n"), "{text}");
-        assert!(text.contains("e1 is counted by 4 shards since 2026-12-20T05:00:00Z\n"), "{text}");
+        assert!(text.contains("e0 is counted by 4 shards together\n"), "{text}");
+        assert!(
+            text.contains("e1 is counted by 4 shards together, from 2026-12-20T05:00:00Z on\n"),
+            "{text}"
+        );
         assert!(
             text.contains(" 2 more event names are counted by several shards\n")
                 && !text.contains("e5"),
