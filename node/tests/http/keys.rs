@@ -5,6 +5,8 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use tallymesh_storage::clock::{Clock, SystemClock};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::harness::{Answer, TestNode, answer, in_time, run_command};
 
@@ -492,4 +494,40 @@ async fn a_node_that_others_reach_needs_keys_or_a_word_and_keeps_its_keys() {
         "{got:?}"
     );
     other.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_is_held_open_outlasts_a_rotation_but_no_revocation() {
+    let (node, admin) = keyed().await;
+    for (method, action, status) in [(Method::POST, "/rotate", 200), (Method::DELETE, "", 401)] {
+        let (key, id) = made(&node, &admin, json!({"scopes": ["admin"]})).await;
+        let body = r#"{"scopes":["admin"]}"#;
+        let head = format!(
+            "POST /v1/keys HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {key}\r\n\
+             expect: 100-continue\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
+        let mut held = TcpStream::connect(node.node().address()).await.expect("connects");
+        held.write_all(head.as_bytes()).await.expect("is sent");
+        let mut go_on = *b"HTTP/1.1 100 Continue\r\n\r\n";
+        in_time("the key's acceptance", held.read_exact(&mut go_on)).await.expect("is read");
+        let change = node.request(method, &format!("/v1/keys/{id}{action}")).json(&json!({}));
+        assert!(with(&admin, change).await.is_ok());
+        held.write_all(body.as_bytes()).await.expect("is sent");
+        let mut response = String::new();
+        in_time("the response", held.read_to_string(&mut response)).await.expect("is read");
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_pages_do_not_use_up_the_rate_of_a_key() {
+    let (node, admin) = keyed().await;
+    let of_shop = json!({"scopes": ["ingest"], "origins": ["https://shop.example"], "rate": 1});
+    let (key, _) = made(&node, &admin, of_shop).await;
+    for (site, status) in [("evil", 403), ("evil", 403), ("evil", 403), ("shop", 200)] {
+        let request = node.request(Method::POST, "/v1/events").json(&json!({"event": "buy"}));
+        let request = request.header("origin", format!("https://{site}.example"));
+        assert_eq!(with(&key, request).await.status, status, "{site}");
+    }
 }

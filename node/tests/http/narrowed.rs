@@ -192,6 +192,7 @@ async fn filled(node: &TestNode, at_ms: i64) -> String {
         {"id": "b", "kind": "query", "query": of_web(json!({"group_by": ["shade"]}))},
         {"id": "c", "kind": "promql", "promql": EXPRESSIONS[1]},
         {"id": "d", "kind": "promql", "promql": EXPRESSIONS[2]},
+        {"id": "e", "kind": "sql", "sql": "select 'zebra'"},
     ]);
     let variables = json!([{"label": "Country", "dimension": "country_code"}]);
     for (method, path, body) in [
@@ -322,5 +323,19 @@ async fn a_restricted_key_gets_no_hint_about_properties_of_events() {
     for (key, status) in [(&key, 200), (&admin, 422), (&key, 200)] {
         let got = answer(node.request(Method::GET, path).bearer_auth(key)).await;
         assert_eq!(got.status, status, "{got:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_with_a_filter_watches_top_features_only_from_a_metric() {
+    let node = TestNode::start().await;
+    let features =
+        json!({"name": "uses", "event": ["feature_used"], "dimensions": ["feature", "source"]});
+    assert!(node.post_json("/v1/definitions", &features).await.is_ok());
+    let admin = made(&node, None, json!({"scopes": ["admin"]})).await;
+    for (filter, status) in [("source:web", 200), ("country_code:GB", 422)] {
+        let key = made(&node, Some(&admin), json!({"scopes": ["query"], "filter": [filter]})).await;
+        let stream = node.request(Method::GET, "/v1/live?named=top_features").bearer_auth(key);
+        assert_eq!(stream.send().await.expect("answers").status(), status, "{filter}");
     }
 }

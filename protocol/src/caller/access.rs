@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::cardinality::OTHER;
 use crate::error::{ErrorCode, Problem};
 use crate::filter::Filter;
 use crate::limits::{DIMENSION_BYTES_MAX, FILTERS_MAX};
@@ -177,6 +178,17 @@ impl Narrowing {
                         format!(
                             "`{text}`: a key can only be restricted to whole values, such as \
                              `dimension:a|b`"
+                        ),
+                    );
+                }
+                // Customers may choose their own name.
+                Ok(filter)
+                    if !filter.negated && filter.values.contains(&Some(OTHER.to_owned())) =>
+                {
+                    return bad(
+                        "filter",
+                        format!(
+                            "`{text}`: `{OTHER}` holds the events of all values beyond a budget"
                         ),
                     );
                 }

@@ -9,7 +9,8 @@ use axum::http::header::ETAG;
 use axum::http::{HeaderMap, HeaderName, Uri};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
 use tallymesh_cluster::meta::documents::{Document, Written};
 use tallymesh_protocol::dashboard::{DASHBOARDS, Dashboard};
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
@@ -180,8 +181,18 @@ async fn get(
     if caller.is_narrowed() {
         // People who view the dashboard through a shared link must not see the names of keys.
         answered.1.0.by = None;
+        answered.1.0.dashboard = without_sql(&written.body)
+            .map_err(|e| Problem::new(ErrorCode::Internal, e.to_string()))?;
     }
     Ok(answered)
+}
+
+/// Empties the statements of SQL panels. Links cannot run them, and they may name people.
+fn without_sql(body: &str) -> serde_json::Result<Box<RawValue>> {
+    let mut dashboard: Value = serde_json::from_str(body)?;
+    let panels = dashboard.get_mut("panels").and_then(Value::as_array_mut).into_iter().flatten();
+    panels.filter_map(|panel| panel.get_mut("sql")).for_each(|sql| *sql = "".into());
+    to_raw_value(&dashboard)
 }
 
 /// Save a dashboard

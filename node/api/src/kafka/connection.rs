@@ -289,18 +289,11 @@ impl Connection {
     /// Authenticates the client by its key. Checked for every request, as with HTTP, because keys
     /// expire and have rate limits.
     fn caller(&self) -> Result<Caller, Problem> {
-        let head = authenticator::RequestHead {
-            peer: Some(self.peer.ip()),
-            method: &Method::POST,
-            uri: &self.shared.uri,
-            headers: &self.headers,
-            version: Version::HTTP_11,
-        };
         let caller = self
             .shared
             .app
             .auth
-            .authenticate(&head)
+            .authenticate(&self.request_head())
             .and_then(|caller| caller.may(Scope::Ingest).map(|()| caller));
         let caller = caller.map_err(|problem| match problem.code {
             ErrorCode::Unauthorized if self.must_authenticate() => {
@@ -320,6 +313,16 @@ impl Connection {
         caller
     }
 
+    fn request_head(&self) -> authenticator::RequestHead<'_> {
+        authenticator::RequestHead {
+            peer: Some(self.peer.ip()),
+            method: &Method::POST,
+            uri: &self.shared.uri,
+            headers: &self.headers,
+            version: Version::HTTP_11,
+        }
+    }
+
     /// Like `caller`, but waits and retries while the key is over its rate limit, or may be too new
     /// for this node. Clients would treat those errors as permanent and drop their events.
     async fn caller_with_retry(&mut self) -> Result<Caller, Problem> {
@@ -327,7 +330,9 @@ impl Connection {
         loop {
             let mut caller = self.caller();
             let keyring = self.shared.app.auth.keyring.clone();
-            if caller.as_ref().is_err_and(|why| keyring.may_be_outdated(why)) {
+            if caller.as_ref().is_err_and(|why| keyring.may_be_outdated(why))
+                || self.shared.app.auth.may_overlook_key(&self.request_head())
+            {
                 keyring.catch_up().await;
                 caller = self.caller();
             }

@@ -156,7 +156,7 @@ fn watch_named(
     text: &str,
 ) -> Result<(), Problem> {
     let _own_place = app.queries.admit(caller)?;
-    subscribe(app, caller, watcher, name, named::watched(caller, text)?)
+    subscribe(app, caller, watcher, name, named::watched(&app.queries, caller, text)?)
 }
 
 fn subscribe(
@@ -174,7 +174,7 @@ fn subscribe(
         watcher,
         name,
         caller.tenant.clone(),
-        Subject { query, is_of_part: caller.is_narrowed(), ..subject },
+        Subject { query, viewer: caller.viewer(), ..subject },
     )
 }
 

@@ -218,7 +218,11 @@ async fn answer(
 ///
 /// # Errors
 /// Like `GET /v1/named/{query}`, except for errors that only a shard can find.
-pub(super) fn watched(caller: &Caller, text: &str) -> Result<Subject, Problem> {
+pub(super) fn watched(
+    service: &QueryService,
+    caller: &Caller,
+    text: &str,
+) -> Result<Subject, Problem> {
     let (name, said) = text.split_once('?').unwrap_or((text, ""));
     let query = NamedQuery::parse(name)?;
     caller.may_ask(query.as_str())?;
@@ -234,6 +238,14 @@ pub(super) fn watched(caller: &Caller, text: &str) -> Result<Subject, Problem> {
     // The filters of a restricted key make this a different query, which is shared only with keys
     // that have the same filters.
     let query_of_all = caller.narrowed(every_event(query, said.collect())?)?;
+    if query == NamedQuery::TopFeatures && caller.is_narrowed() {
+        // With its full access, the node would read raw events for a filter that the metric lacks.
+        let now_ms = service.now_ms();
+        let asked = NamedRequest { service, caller, every_event: query_of_all.clone(), now_ms };
+        if let Ok(features) = features_query(&asked) {
+            service.prepare(caller, features, now_ms)?;
+        }
+    }
     Ok(Subject { ready_made: Some(query.as_str()), ..query_of_all.into() })
 }
 
@@ -410,15 +422,15 @@ async fn evaluate_ratio(asked: &NamedRequest<'_>, ratio: &Ratio) -> Result<Answe
     Ok(whole)
 }
 
-/// Features in order of their number of users. Events without a feature are left out.
-async fn top_features(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
+/// Asks for features in order of their number of users. Events without a feature are left out.
+fn features_query(asked: &NamedRequest<'_>) -> Result<MetricQuery, Problem> {
     let agreed = asked.service.agreed();
     let definitions = agreed.definitions_of(&asked.caller.tenant);
     let Some(by_feature) = definitions.of_event(FEATURE_EVENT).find(|d| counts_features(d)) else {
         return Err(asked.service.at_this_node(no_feature_metric(definitions)));
     };
     let named = Filter::none_of(FEATURE_DIMENSION, [None]);
-    let query = MetricQuery {
+    Ok(MetricQuery {
         metric: by_feature.definition.name.clone(),
         aggregates: vec![Aggregate::Users, Aggregate::Count],
         group_by: vec![FEATURE_DIMENSION.to_owned()],
@@ -426,8 +438,11 @@ async fn top_features(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
         order: Order::ValueDescending,
         limit: TOP_FEATURES,
         ..asked.every_event.clone()
-    };
-    let mut answer = asked.run(query).await?;
+    })
+}
+
+async fn top_features(asked: &NamedRequest<'_>) -> Result<Found, Problem> {
+    let mut answer = asked.run(features_query(asked)?).await?;
     for row in answer.data.to_mut() {
         // Always call the dimension `feature`, however the definition spells its name.
         row.group = row.group.take().map(|group| {

@@ -67,16 +67,19 @@ impl<S: Sync> axum::extract::FromRequestParts<S> for RequestId {
     }
 }
 
-/// Authenticates the client and checks its access to the route.
-fn authenticate(app: &AppState, request: &Request, access: Access) -> Result<Caller, Problem> {
-    let peer = request.extensions().get::<Peer>().map(|peer| peer.0);
-    let head = RequestHead {
-        peer,
+fn head_of(request: &Request) -> RequestHead<'_> {
+    RequestHead {
+        peer: request.extensions().get::<Peer>().map(|peer| peer.0),
         method: request.method(),
         uri: request.uri(),
         headers: request.headers(),
         version: request.version(),
-    };
+    }
+}
+
+/// Authenticates the client and checks its access to the route.
+fn authenticate(app: &AppState, request: &Request, access: Access) -> Result<Caller, Problem> {
+    let head = head_of(request);
     match app.auth.authenticate(&head) {
         Ok(caller) => access.check(&caller).map(|()| caller),
         Err(_) if access == Access::Public => Ok(app.auth.anonymous(&head)),
@@ -144,12 +147,12 @@ where
         limit: app.config.http.body_timeout.duration(),
         bytes_per_s_min: app.config.http.body_rate_min.0,
     };
-    let request = request.map(|body| Body::new(DeadlineBody::new(body, pace)));
 
     let origin = request.headers().get(ORIGIN).cloned();
     // Events wait for the metadata only if they would be refused, since their key may be new.
     let is_ingest = access == Access::Tenant(Scope::Ingest);
-    if !is_ingest && access != Access::Public {
+    let waits = !is_ingest || app.auth.may_overlook_key(&head_of(&request));
+    if waits && access != Access::Public {
         app.auth.keyring.catch_up().await;
     }
     // hyper's buffer may grow past its limit, and a head that fits into it is then let through.
@@ -164,6 +167,9 @@ where
         app.auth.keyring.catch_up().await;
         caller = authenticate(app, &request, access);
     }
+    let key = caller.as_ref().ok().and_then(|caller| caller.key.clone());
+    let key = key.map(|key| (app.auth.keyring.clone(), key));
+    let request = request.map(|body| Body::new(DeadlineBody::new(body, pace).sent_with(key)));
     let (mut response, has_key) = match caller {
         Ok(caller) => {
             let has_key = caller.key.is_some();

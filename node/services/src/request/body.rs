@@ -1,6 +1,7 @@
-//! Request bodies with a deadline and a minimum rate.
+//! Request bodies with a deadline and a minimum rate, which end when their key does.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tokio::time::{Instant, Sleep};
 
 use crate::limits::{BODY_RATE_WINDOW, BODY_RATE_WINDOW_BUSY, SMALL_BODY_BYTES_MAX};
+use crate::request::caller::keyring::{Grant, Keyring};
 
 /// The body did not arrive in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +32,10 @@ impl TooSlow {
         }
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the key was revoked or has expired while the request was arriving")]
+struct KeyEnded;
 
 /// How fast a body has to arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +57,7 @@ pub struct DeadlineBody {
     was_pending: bool,
     /// The window ended while the reader was waiting, and its rate has not been checked yet.
     overdue: bool,
+    key: Option<(Arc<Keyring>, Arc<Grant>)>,
 }
 
 struct Waiting {
@@ -60,7 +67,22 @@ struct Waiting {
 
 impl DeadlineBody {
     pub fn new(inner: Body, pace: Pace) -> Self {
-        Self { inner, pace, waiting: None, window_bytes: 0, was_pending: false, overdue: false }
+        Self {
+            inner,
+            pace,
+            waiting: None,
+            window_bytes: 0,
+            was_pending: false,
+            overdue: false,
+            key: None,
+        }
+    }
+
+    /// Makes the body fail once its key is no longer accepted. A thief could otherwise keep a
+    /// request open, and finish it after the revocation.
+    #[must_use]
+    pub fn sent_with(self, key: Option<(Arc<Keyring>, Arc<Grant>)>) -> Self {
+        Self { key, ..self }
     }
 
     /// Checks the deadline and the minimum rate while there is nothing to read.
@@ -109,6 +131,9 @@ impl HttpBody for DeadlineBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::BoxError>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) {
+            if self.key.as_ref().is_some_and(|(keyring, key)| !keyring.still_accepts(key)) {
+                return Poll::Ready(Some(Err(KeyEnded.into())));
+            }
             let bytes = frame
                 .as_ref()
                 .and_then(|f| f.as_ref().ok())
@@ -142,6 +167,9 @@ pub fn body_problem(error: axum::Error) -> Problem {
     while let Some(e) = cause {
         if let Some(slow) = e.downcast_ref::<TooSlow>() {
             return (*slow).into();
+        }
+        if e.is::<KeyEnded>() {
+            return Problem::new(ErrorCode::Unauthorized, e.to_string());
         }
         cause = e.source();
     }

@@ -85,6 +85,13 @@ impl Caller {
         self.key.as_ref().is_some_and(|key| key.record().narrowing.is_of_reads())
     }
 
+    /// Tells restricted callers apart: by their key, and the filters of their token. `None` if the
+    /// caller is not restricted.
+    pub fn viewer(&self) -> Option<String> {
+        let key = self.key.as_ref().filter(|_| self.is_narrowed())?;
+        Some(format!("{} {:?}", key.id(), key.record().narrowing.filter))
+    }
+
     /// Applies the key's restrictions to a query. Applying them twice changes nothing.
     ///
     /// # Errors

@@ -162,6 +162,9 @@ impl Connection {
     ) -> Result<(), Failed> {
         let rows = portal.rows.as_mut().ok_or_else(|| no_cursor(""))?;
         // A cursor may outlive its key. One that was only rotated is still accepted.
+        if rows.caller.as_ref().is_some_and(|caller| caller.key.is_some()) {
+            self.shared.app.auth.keyring.catch_up().await;
+        }
         if rows.caller.as_ref().is_some_and(|caller| caller.ended().now_or_never().is_some()) {
             let caller = self.shared.caller(self.peer, &self.session.headers).await;
             rows.caller = Some(caller.map_err(Refusal::from)?);

@@ -169,7 +169,7 @@ impl LiveHub {
         subject: impl Into<Subject>,
     ) -> Result<(), Problem> {
         let subject = subject.into();
-        let key = (tenant, subject.query_text(), subject.is_of_part);
+        let key = (tenant, subject.query_text(), subject.viewer.is_some());
         let mut topics = self.topics.lock();
         let topic = match topics.get(&key) {
             Some(topic) => topic.clone(),
@@ -177,7 +177,7 @@ impl LiveHub {
                 let limit = self.limits.topics_max;
                 return Err(full(format!("{limit} different queries are watched already"), limit));
             }
-            None if !self.has_room_for(&topics, &key) => {
+            None if !self.has_room_for(&topics, &key.0, subject.viewer.as_deref()) => {
                 let detail =
                     "keys like this one watch their share of the node's live queries already";
                 return Err(full(detail.to_owned(), self.limits.topics_max));
@@ -203,15 +203,23 @@ impl LiveHub {
     }
 
     /// Whether a new topic is within the share of its tenant. Its restricted keys have a share of
-    /// their own, because they are often public. Operators may use all.
+    /// their own, because they are often public, and each viewer a share of that. Operators may use
+    /// all.
     fn has_room_for(
         &self,
         topics: &HashMap<Key, Arc<Topic>>,
-        (tenant, _, is_of_part): &Key,
+        tenant: &Tenant,
+        viewer: Option<&str>,
     ) -> bool {
-        let held = topics.keys().filter(|(of, _, part)| (of, part) == (tenant, is_of_part));
-        (*tenant == Tenant::default() && !is_of_part)
-            || is_within_share(held.count(), self.limits.topics_max - topics.len())
+        let alike = topics
+            .values()
+            .filter(|topic| topic.key.0 == *tenant && topic.key.2 == viewer.is_some());
+        let (held, free) = (alike.clone().count(), self.limits.topics_max - topics.len());
+        if viewer.is_none() {
+            return *tenant == Tenant::default() || is_within_share(held, free);
+        }
+        let room = (0..free).take_while(|more| is_within_share(held + more, free - more)).count();
+        is_within_share(alike.filter(|topic| topic.viewer.as_deref() == viewer).count(), room)
     }
 
     fn number(&self) -> u64 {

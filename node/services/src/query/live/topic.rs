@@ -114,14 +114,14 @@ struct State {
 pub struct Subject {
     pub ready_made: Option<&'static str>,
     pub query: MetricQuery,
-    /// Whether the watchers have restricted keys. If so, error messages only mention names that are
-    /// in the query.
-    pub is_of_part: bool,
+    /// Who asks, if the key is restricted: see [`Caller::viewer`]. Error messages then only mention
+    /// names that are in the query.
+    pub viewer: Option<String>,
 }
 
 impl From<MetricQuery> for Subject {
     fn from(query: MetricQuery) -> Self {
-        Self { ready_made: None, query, is_of_part: false }
+        Self { ready_made: None, query, viewer: None }
     }
 }
 
@@ -145,6 +145,8 @@ pub struct Topic {
     pub query: MetricQuery,
     /// Name of the ready-made query, if it is one.
     pub ready_made: Option<&'static str>,
+    /// The restricted caller who asked first, and against whose share the topic counts.
+    pub viewer: Option<String>,
     /// The entry in the list of running queries.
     pub listed: Query,
     state: Mutex<State>,
@@ -172,12 +174,13 @@ pub enum Update {
 
 impl Topic {
     pub fn new(key: Key, subject: Subject, listed: Query) -> Self {
-        let Subject { ready_made, query, .. } = subject;
+        let Subject { ready_made, query, viewer } = subject;
         Self {
             caller: Caller::node(key.0.clone()),
             key,
             query,
             ready_made,
+            viewer,
             listed,
             state: Mutex::default(),
         }

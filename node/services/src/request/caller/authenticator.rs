@@ -70,7 +70,7 @@ impl Authenticator {
                 key: None,
             });
         };
-        let key = match self.keyring.grant(&text) {
+        let key = match self.keyring.grant(&text, origin_of(head.headers)) {
             Ok(key) => key,
             // The credentials were probably meant for a proxy in front of this node.
             Err(_) if !is_certain && self.is_open => {
@@ -87,18 +87,14 @@ impl Authenticator {
             Err(problem) => return Err(problem),
         };
         let record = key.record();
-        let origin = origin_of(head.headers);
-        if !record.narrowing.lets(origin) {
-            let page = origin.map_or("programs without an `Origin`".to_owned(), |origin| {
-                format!("pages of {origin}")
-            });
-            let detail = format!(
-                "this key is for pages of {}, not for {page}",
-                record.narrowing.origins.join(", ")
-            );
-            return Err(Problem::new(ErrorCode::Forbidden, detail).field("Origin"));
-        }
         Ok(Caller { tenant: record.tenant.clone(), client, scopes: record.scopes, key: Some(key) })
+    }
+
+    /// Whether a request has a key that this node ignores, although it may know better after
+    /// [`Keyring::catch_up`]. Its events would go to the wrong tenant.
+    pub fn may_overlook_key(&self, head: &RequestHead<'_>) -> bool {
+        self.keyring.may_have_missed_the_first()
+            && find_key(head).is_some_and(|key| key.text.starts_with("tm_"))
     }
 
     /// Returns a caller without a key, for resources that are accessible to everybody.

@@ -265,18 +265,18 @@ impl Keyring {
     /// Looks up a key, or verifies a signed token.
     ///
     /// # Errors
-    /// 401 for an invalid key, 429 for one that exceeds its rate.
-    pub fn grant(&self, text: &str) -> Result<Arc<Grant>, Problem> {
+    /// 401 for an invalid key, 403 if it is not for this origin, 429 if it exceeds its rate.
+    pub fn grant(&self, text: &str, origin: Option<&str>) -> Result<Arc<Grant>, Problem> {
         if let Some(grant) = self.find(text) {
-            return self.admit(&grant).map(|()| grant);
+            return self.admit(&grant, origin).map(|()| grant);
         }
         // The key may have been created a moment ago.
         self.refresh();
         if let Some(grant) = self.find(text) {
-            return self.admit(&grant).map(|()| grant);
+            return self.admit(&grant, origin).map(|()| grant);
         }
         if signed_token::is_token(text) {
-            return self.of_token(text);
+            return self.of_token(text, origin);
         }
         let is_cut = text.starts_with("tm_") && !is_whole(text);
         let why = if is_cut {
@@ -287,13 +287,33 @@ impl Keyring {
         Err(Problem::new(ErrorCode::Unauthorized, why))
     }
 
-    fn admit(&self, grant: &Grant) -> Result<(), Problem> {
+    /// Whether a key that was accepted earlier still would be. One that was only rotated is.
+    pub fn still_accepts(&self, grant: &Grant) -> bool {
+        let now_ms = self.clock.wall_ms();
+        let is_good = |grant: &Grant| grant.record.is_good(now_ms);
+        is_good(grant)
+            && (!grant.ended.is_cancelled() || self.get(&grant.id).is_some_and(|new| is_good(&new)))
+    }
+
+    fn admit(&self, grant: &Grant, origin: Option<&str>) -> Result<(), Problem> {
         let now_ms = self.clock.wall_ms();
         if !grant.record.is_good(now_ms) {
             return Err(Problem::new(
                 ErrorCode::Unauthorized,
                 "this key has expired: ask an admin for another one",
             ));
+        }
+        // This comes before the rate, which other pages must not use up.
+        let narrowing = &grant.record.narrowing;
+        if !narrowing.lets(origin) {
+            let page = origin.map_or("programs without an `Origin`".to_owned(), |origin| {
+                format!("pages of {origin}")
+            });
+            let detail = format!(
+                "this key is for pages of {}, not for {page}",
+                narrowing.origins.join(", ")
+            );
+            return Err(Problem::new(ErrorCode::Forbidden, detail).field("Origin"));
         }
         grant.used(now_ms, self.clock.monotonic()).map_err(|wait| {
             let limit = grant.record.narrowing.rate.unwrap_or_default();
@@ -305,12 +325,12 @@ impl Keyring {
     }
 
     /// Verifies a signed token. All tokens of a key share its rate limit, and are revoked with it.
-    fn of_token(&self, text: &str) -> Result<Arc<Grant>, Problem> {
+    fn of_token(&self, text: &str, origin: Option<&str>) -> Result<Arc<Grant>, Problem> {
         let id = signed_token::key_id(text)?;
         let key = self.get(&id).ok_or_else(|| Problem::new(ErrorCode::Unauthorized, UNKNOWN))?;
         let now_ms = self.clock.wall_ms();
         let record = signed_token::record(&key.record, text, now_ms)?;
-        self.admit(&key)?;
+        self.admit(&key, origin)?;
         let ends_at = record
             .expires_ms
             .and_then(|ends_ms| u64::try_from(ends_ms - now_ms).ok())
@@ -336,6 +356,11 @@ impl Keyring {
     /// an overloaded node must not hold on to the requests that it sheds.
     pub fn may_be_outdated(&self, refusal: &Problem) -> bool {
         refusal.code != ErrorCode::RateLimited && !self.router.has_current_metadata()
+    }
+
+    /// Whether the cluster may have got its first keys without this node's knowledge.
+    pub(super) fn may_have_missed_the_first(&self) -> bool {
+        !self.asks() && !self.router.has_current_metadata()
     }
 
     /// Waits briefly until this node has the cluster's current metadata, and applies its keys.

@@ -83,6 +83,12 @@ pub fn record(key: &KeyRecord, token: &str, now_ms: i64) -> Result<KeyRecord, Pr
     if let Some(odd) = claims.keys().find(|name| !CLAIMS.contains(&name.as_str())) {
         return Err(refused(format!("it has a claim `{odd}`; there are {}", CLAIMS.join(", "))));
     }
+    // A back end that finds no permissions for a visitor must not grant all of them.
+    if let Some((name, _)) = claims.iter().find(|(_, list)| **list == Value::Array(Vec::new())) {
+        return Err(refused(format!(
+            "`{name}` is empty; leave it out to allow all that the key does"
+        )));
+    }
     let Claims { exp, nbf, filter, metrics } =
         serde_json::from_value(Value::Object(claims)).map_err(refused)?;
     let (expires_ms, begins_ms) = ((exp * 1_000.0) as i64, (nbf * 1_000.0) as i64);
@@ -199,6 +205,9 @@ mod tests {
             (json!({"exp": exp, "filter": "a:b"}), "sequence"),
             (json!({"exp": exp, "filter": ["a"]}), "`a`"),
             (json!({"exp": exp, "metrics": ["secret"]}), "`secret`"),
+            (json!({"exp": exp, "metrics": []}), "`metrics` is empty"),
+            (json!({"exp": exp, "filter": []}), "`filter` is empty"),
+            (json!({"exp": exp, "filter": ["customer:7|__other__"]}), "beyond a budget"),
             (json!({"exp": exp, "aud": "other"}), "Audience"),
         ] {
             let refused =

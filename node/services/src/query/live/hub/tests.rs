@@ -311,13 +311,15 @@ async fn watchers_queries_and_memory_are_bounded() {
 async fn neither_a_tenant_nor_a_public_key_takes_all_live_queries() {
     let (hub, ..) = start(|limits| limits.topics_max = 64);
     let mut watcher = hub.watcher().expect("a place");
-    let mut fill = |tenant: Tenant, is_of_part| {
-        let subject = |n: &usize| Subject { is_of_part, ..query(&format!("m{n}")).into() };
-        let fits =
-            |n: &usize| hub.watch(&mut watcher, n.to_string(), tenant.clone(), subject(n)).is_ok();
+    let mut fill = |tenant: Tenant, viewer: Option<&str>| {
+        let name = |n: &usize| format!("{}{n}", viewer.unwrap_or("m"));
+        let subject =
+            |n: &usize| Subject { viewer: viewer.map(str::to_owned), ..query(&name(n)).into() };
+        let fits = |n: &usize| hub.watch(&mut watcher, name(n), tenant.clone(), subject(n)).is_ok();
         (0..100).take_while(fits).count()
     };
-    assert_eq!(fill(Tenant::default(), true), 48);
-    assert_eq!(fill(Tenant::new("shop"), false), 12);
-    assert_eq!(fill(Tenant::default(), false), 4);
+    let viewers = ["a", "b", "c", "d"].map(|viewer| fill(Tenant::default(), Some(viewer)));
+    assert_eq!(viewers, [36, 9, 3, 0], "together they have 48");
+    assert_eq!(fill(Tenant::new("shop"), None), 12);
+    assert_eq!(fill(Tenant::default(), None), 4);
 }
