@@ -1,6 +1,7 @@
 //! Alert rules are evaluated by the clock, regardless of late events, and each channel is notified
 //! once.
 
+mod outages;
 mod rules;
 
 use reqwest::Method;
@@ -285,6 +286,8 @@ async fn nodes_tell_of_themselves_to_the_same_channels() {
     );
     assert!(until(&node, "disk", "firing").await["incident"]["groups"][0]["to"].is_null());
     save(&node, "disk", json!({"fleet": "disk_free < 0%", "to": "ops"})).await;
+    assert!(!receiver.is_called().await, "`keep` has not passed");
+    save(&node, "disk", json!({"fleet": "disk_free < 0%", "to": "ops", "keep": "0s"})).await;
     assert_eq!(receiver.next(200).await["status"], "resolved");
     let refused = node.post_json("/v1/alerts/test", &json!({"rule": {"fleet": "lag > 5"}})).await;
     assert_eq!(refused.problem(), (422, "bad_parameter"));

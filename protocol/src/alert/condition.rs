@@ -426,7 +426,7 @@ impl Terms {
     }
 
     /// Whether lower values are worse.
-    pub(super) fn is_about_less(&self) -> bool {
+    pub fn is_about_less(&self) -> bool {
         matches!(
             self.condition,
             Condition::Absent

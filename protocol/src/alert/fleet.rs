@@ -84,6 +84,7 @@ pub struct FleetTerms {
     is_above: bool,
     limit: f64,
     pub lasts_ms: i64,
+    pub keep_ms: i64,
 }
 
 impl FleetTerms {
@@ -134,7 +135,8 @@ impl Rule {
                 "`{limit}` is not a valid limit for `{name}`; write for example 10%, 1000 or 14d"
             ))
         })?;
-        Ok(Some(FleetTerms { fact, is_above: *sign == ">", limit, lasts_ms: self.lasts.ms() }))
+        let (lasts_ms, keep_ms) = (self.lasts.ms(), self.keep.ms());
+        Ok(Some(FleetTerms { fact, is_above: *sign == ">", limit, lasts_ms, keep_ms }))
     }
 }
 

@@ -41,10 +41,11 @@ impl Message {
         at_ms: i64,
     ) -> Self {
         let hidden = incident.groups.len().saturating_sub(NAMED_MAX);
-        if kind != Kind::Over {
-            // The groups that are still affected come first.
-            incident.groups.sort_by_key(|affected| affected.to_ms.is_some());
-        }
+        // The groups that are still affected come first, and in the end those that were reported.
+        incident.groups.sort_by_key(|affected| match kind {
+            Kind::Over => affected.is_untold,
+            _ => affected.to_ms.is_some(),
+        });
         incident.groups.truncate(NAMED_MAX);
         incident.more += hidden as u32;
         // The cause is only shown in the dashboard.
@@ -65,6 +66,14 @@ impl Message {
             says,
             incident,
         }
+    }
+
+    /// The message with the severity that a channel was last told. Receivers find the alert that
+    /// has ended by its labels, even if the rule has changed or is gone.
+    #[must_use]
+    pub fn for_channel(&self, channel: &str) -> Self {
+        let told = self.incident.told.as_ref().and_then(|told| told.severities.get(channel));
+        Self { severity: told.copied().unwrap_or(self.severity), ..self.clone() }
     }
 
     /// A test message for a channel.

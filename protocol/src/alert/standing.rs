@@ -1,12 +1,14 @@
 //! The stored state of a rule: its incidents, and who was notified. The cluster stores it, so that
 //! any node can continue.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::cause::Cause;
 use super::condition::Finding;
-use super::rule::{Rule, Unknown};
+use super::rule::{Rule, Severity, Unknown};
 use super::{Group, IncompleteLook, Terms};
 use crate::time::MINUTE_MS;
 
@@ -107,6 +109,9 @@ pub struct Affected {
     pub value: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<f64>,
+    /// Whether the group has joined since the last message, or was silenced then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_untold: bool,
 }
 
 /// Who was notified about an incident.
@@ -123,6 +128,9 @@ pub struct Told {
     /// Whether the end was reported.
     #[serde(default)]
     pub is_over: bool,
+    /// Severity of the last message to each channel.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub severities: BTreeMap<String, Severity>,
 }
 
 impl Incident {
@@ -133,6 +141,11 @@ impl Incident {
 
     fn is_over(&self) -> bool {
         self.beyond == 0 && self.groups.iter().all(|affected| affected.to_ms.is_some())
+    }
+
+    fn has_room_for(&self, group: &Group) -> bool {
+        let held: usize = self.groups.iter().map(|affected| bytes(&affected.group)).sum();
+        self.groups.len() < GROUPS_MAX && held + bytes(group) <= GROUPS_BYTES_MAX
     }
 }
 
@@ -161,8 +174,13 @@ impl Standing {
             from_ms: since_ms,
             ..Incident::default()
         });
-        let held: usize = incident.groups.iter().map(|affected| bytes(&affected.group)).sum();
-        if incident.groups.len() >= GROUPS_MAX || held + bytes(group) > GROUPS_BYTES_MAX {
+        // Groups that have recovered give up their places.
+        while !incident.has_room_for(group)
+            && let Some(ended) = incident.groups.iter().position(|known| known.to_ms.is_some())
+        {
+            incident.groups.remove(ended);
+        }
+        if !incident.has_room_for(group) {
             incident.beyond += 1;
             incident.more = incident.more.max(incident.beyond);
             return;
@@ -176,6 +194,7 @@ impl Standing {
             to_ms: None,
             value,
             expected,
+            is_untold: true,
         });
     }
 
@@ -193,6 +212,12 @@ impl Standing {
     }
 
     pub(super) fn ends(&mut self, group: &Group, at_ms: i64) {
+        self.recovers(group, at_ms);
+        self.closes_if_over(at_ms);
+    }
+
+    /// Like [`Self::ends`], but leaves the incident open for other groups of the same minute.
+    pub(super) fn recovers(&mut self, group: &Group, at_ms: i64) {
         match self.listed(group) {
             Some(known) => known.to_ms = Some(at_ms),
             None => self
@@ -200,6 +225,9 @@ impl Standing {
                 .iter_mut()
                 .for_each(|incident| incident.beyond = incident.beyond.saturating_sub(1)),
         }
+    }
+
+    pub(super) fn closes_if_over(&mut self, at_ms: i64) {
         if let Some(incident) = self.open.take_if(|incident| incident.is_over()) {
             self.past.insert(0, Incident { to_ms: Some(at_ms), ..incident });
         }
@@ -363,11 +391,12 @@ impl Standing {
         let Some(incident) = &mut self.open else { return news };
         // Groups that are not stored individually are unknown, so only a silence for all groups
         // covers them.
+        let is_due =
+            |affected: &Affected| affected.to_ms.is_none() && !is_silenced(&affected.group);
         let is_heard = (incident.beyond > 0 && !is_silenced(&Group::new()))
-            || incident
-                .groups
-                .iter()
-                .any(|affected| affected.to_ms.is_none() && !is_silenced(&affected.group));
+            || incident.groups.iter().any(is_due);
+        // Counting is not enough: a new group may take the place of one that was silenced.
+        let has_untold = incident.groups.iter().any(|known| known.is_untold && is_due(known));
         let listed =
             incident.groups.iter().filter(|affected| !is_silenced(&affected.group)).count();
         let groups = listed + incident.more as usize;
@@ -385,7 +414,11 @@ impl Standing {
         let kind = match &incident.told {
             None => Kind::Begun,
             Some(_) if !new.is_empty() => Kind::Begun,
-            Some(told) if groups > told.groups && at_ms - told.at_ms >= MORE_EVERY_MS => Kind::More,
+            Some(told)
+                if (has_untold || groups > told.groups) && at_ms - told.at_ms >= MORE_EVERY_MS =>
+            {
+                Kind::More
+            }
             Some(told) if rule.repeat.is_some_and(|repeat| at_ms - told.at_ms >= repeat.ms()) => {
                 Kind::Again
             }
@@ -393,15 +426,24 @@ impl Standing {
         };
         let before = incident.told.take().unwrap_or_default();
         let to = [before.to.as_slice(), new.as_slice()].concat();
-        let told = if kind == Kind::Begun && !before.to.is_empty() {
+        let mut told = if kind == Kind::Begun && !before.to.is_empty() {
             // The other channels know about the incident already.
             Told { to, messages: before.messages + 1, ..before }
         } else {
-            Told { at_ms, to, messages: before.messages + 1, groups, is_over: false }
+            for affected in incident.groups.iter_mut().filter(|known| !is_silenced(&known.group)) {
+                affected.is_untold = false;
+            }
+            Told { at_ms, to, messages: before.messages + 1, groups, is_over: false, ..before }
         };
-        let heard = if kind == Kind::Begun { new } else { told.to.clone() };
+        // A channel that was removed from the rule only learns of the end.
+        let heard = if kind == Kind::Begun { new } else { rule.to.clone() };
+        told.severities.extend(heard.iter().map(|channel| (channel.clone(), rule.severity)));
         incident.told = Some(told.clone());
-        news.push((kind, Incident { told: Some(Told { to: heard, ..told }), ..incident.clone() }));
+        let mut shown = Incident { told: Some(Told { to: heard, ..told }), ..incident.clone() };
+        if listed > 0 {
+            shown.groups.retain(|affected| !is_silenced(&affected.group));
+        }
+        news.push((kind, shown));
         news
     }
 

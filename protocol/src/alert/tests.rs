@@ -1,4 +1,5 @@
 mod changes;
+mod messages;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};

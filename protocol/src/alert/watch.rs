@@ -186,6 +186,7 @@ impl<'a> Watch<'a> {
                 continue;
             }
             let mut found: Vec<(&Group, Finding)> = Vec::with_capacity(groups.len());
+            let mut began = Vec::new();
             for (group, course) in groups.iter_mut() {
                 let finding = judge(group, minute);
                 // A new rule must not report yesterday's incident only because its end is not known.
@@ -195,9 +196,9 @@ impl<'a> Watch<'a> {
                 if !is_decided {
                     match course.decide(terms) {
                         Some(Transition::Began { since_ms }) => {
-                            standing.begins(group, since_ms, finding)
+                            began.push((group, since_ms, finding))
                         }
-                        Some(Transition::Ended) => standing.ends(group, end_ms),
+                        Some(Transition::Ended) => standing.recovers(group, end_ms),
                         None if course.is_firing() => standing.goes_on(terms, group, finding),
                         None => {}
                     }
@@ -205,6 +206,12 @@ impl<'a> Watch<'a> {
                 found.push((group, finding));
             }
             if !is_decided {
+                // Groups that were not stored begin again in every round. They get the places of
+                // those that have recovered, and keep the incident open.
+                for (group, since_ms, finding) in began {
+                    standing.begins(group, since_ms, finding);
+                }
+                standing.closes_if_over(end_ms);
                 standing.judged_ms = end_ms;
                 each(standing, end_ms, &found);
             }

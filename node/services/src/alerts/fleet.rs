@@ -11,8 +11,15 @@ use tallymesh_protocol::time::SECOND_MS;
 
 use crate::App;
 
-/// For each rule, the time since which its condition has been true on this node.
-pub type HeldSince = HashMap<(Tenant, String), i64>;
+/// For each rule and version that this node evaluated in the last round, what it has found since when.
+pub type Streaks = HashMap<((Tenant, String), u64), Streak>;
+
+/// An unbroken time in which a condition was true, or was false.
+#[derive(Clone, Copy)]
+pub struct Streak {
+    holds: bool,
+    since_ms: i64,
+}
 
 /// Returns the group of a fact. For a fact about a node, the group is the node's name.
 fn group(app: &App, fact: Fact) -> Group {
@@ -60,25 +67,18 @@ pub fn judge(
     state: &MetaState,
     terms: &FleetTerms,
     standing: &mut Standing,
-    held: &mut HeldSince,
-    key: &(Tenant, String),
-) {
+    before: Option<Streak>,
+) -> Streak {
     let now_ms = app.now_ms();
     let found = value(app, terms.fact).filter(|value| terms.holds(*value));
-    let since_ms = match found {
-        Some(_) => Some(*held.entry(key.clone()).or_insert(now_ms)),
-        None => {
-            held.remove(key);
-            None
-        }
-    };
-    let holds = since_ms.zip(found).filter(|(since_ms, _)| now_ms - since_ms >= terms.lasts_ms);
+    let holds = found.is_some();
+    let streak = before.filter(|streak| streak.holds == holds);
+    let streak = streak.unwrap_or(Streak { holds, since_ms: now_ms });
     let own = group(app, terms.fact);
-    // After a restart, the condition has to hold for the full time again. An open incident
-    // continues meanwhile.
-    let is_pending = since_ms.is_some() && holds.is_none();
-    if !is_pending {
-        standing.follow(&own, holds, now_ms);
+    // After a restart or failover, a streak has to last for the full time again. The state stays as
+    // it is meanwhile.
+    if now_ms - streak.since_ms >= if holds { terms.lasts_ms } else { terms.keep_ms } {
+        standing.follow(&own, found.map(|value| (streak.since_ms, value)), now_ms);
     }
     // Closes incidents of nodes that were removed.
     let names: Vec<String> = state.present().map(|(_, member)| member.name.clone()).collect();
@@ -94,4 +94,5 @@ pub fn judge(
     for group in listed.filter(is_gone).filter(|group| *group != own).collect::<Vec<_>>() {
         standing.follow(&group, None, now_ms);
     }
+    streak
 }

@@ -29,6 +29,9 @@ use crate::request::caller::Caller;
 const PAST_MS: i64 = DAY_MS;
 /// Maximum period to catch up on after an outage.
 const MISSED_MS: i64 = 15 * MINUTE_MS;
+/// Longest wait for the events that producers held back while the node was down. The minutes of
+/// the wait are caught up on afterwards.
+const BACKLOG_MS_MAX: i64 = 5 * MINUTE_MS;
 
 /// The last evaluation of each rule, by tenant and rule name: the rule's version, and the end of
 /// the last minute evaluated.
@@ -74,11 +77,11 @@ async fn judge_periodically(app: &App, about: RuleKind) {
     let every = app.config.alerts.every.duration();
     let mut changes = app.router.agreed_changes();
     let mut done = JudgedUntil::new();
-    let mut held = fleet::HeldSince::new();
+    let (mut streaks, started_ms) = (fleet::Streaks::new(), app.now_ms());
     let mut which = Selection::All;
     let mut next = Instant::now() + every;
     loop {
-        judge_due(app, (about, which), &mut done, &mut held).await;
+        judge_due(app, (about, which), &mut done, &mut streaks, started_ms).await;
         which = wait(app, about, &mut changes, next).await;
         if which == Selection::All {
             next = Instant::now() + every;
@@ -134,7 +137,8 @@ async fn judge_due(
     app: &App,
     (about, which): (RuleKind, Selection),
     done: &mut JudgedUntil,
-    held: &mut fleet::HeldSince,
+    streaks: &mut fleet::Streaks,
+    started_ms: i64,
 ) {
     app.router.await_current_metadata().await;
     let agreed = app.router.agreed();
@@ -144,6 +148,8 @@ async fn judge_due(
         return;
     }
     let (mut work, mut of_nodes) = (Vec::new(), Vec::new());
+    // A streak ends when this node stops watching: the rule has changed, or is another node's.
+    let earlier = if which == Selection::All { std::mem::take(streaks) } else { HashMap::new() };
     for (tenant, name, document) in assigned_rules(app, state, (about, which)) {
         let key = (tenant.clone(), name.to_owned());
         let about_nodes =
@@ -152,7 +158,10 @@ async fn judge_due(
             if fleet::is_responsible(app, terms.fact, &format!("{tenant}/{name}")) {
                 let (from, before) = standing(state, tenant.as_str(), name);
                 let mut after = before.clone();
-                fleet::judge(app, state, &terms, &mut after, held, &key);
+                let key = (key, document.newest.version);
+                let streak =
+                    fleet::judge(app, state, &terms, &mut after, earlier.get(&key).copied());
+                streaks.insert(key, streak);
                 of_nodes.extend(conclude(
                     state,
                     (tenant, name),
@@ -172,6 +181,7 @@ async fn judge_due(
             (tenant, name),
             document,
             known.map(|(_, judged_ms)| *judged_ms),
+            started_ms,
         ));
     }
     if (about, which) == (RuleKind::Counts, Selection::All) {
@@ -247,6 +257,7 @@ async fn judge(
     (tenant, name): (&Tenant, &str),
     document: &Document,
     known_ms: Option<i64>,
+    started_ms: i64,
 ) -> Outcome {
     let now_ms = app.now_ms();
     let (from, mut before) = standing(state, tenant.as_str(), name);
@@ -281,12 +292,16 @@ async fn judge(
     let is_done = followed.is_some()
         && before.unjudged.is_none()
         && known_ms.is_some_and(|known_ms| known_ms >= closed_ms);
+    // Events could not arrive while the node was down. They get their time before they are missed.
+    let awaits_backlog = (1..Grain::Minute.floor(started_ms.saturating_sub(lateness_ms)))
+        .contains(&judged_ms)
+        && (0..lateness_ms.min(BACKLOG_MS_MAX)).contains(&(now_ms - started_ms));
     let rule = match understood {
         Err(why) => {
             after.cannot_be_judged(now_ms, &why);
             None
         }
-        Ok((rule, _)) if is_done => Some(rule),
+        Ok((rule, terms)) if is_done || (awaits_backlog && terms.is_about_less()) => Some(rule),
         Ok((rule, terms)) => {
             match judge_range(
                 app,
@@ -335,14 +350,15 @@ fn conclude(
         let told = after.tell(rule, now_ms, |group| {
             silences.iter().any(|(_, silence)| silence.covers(name, group, now_ms))
         });
-        for (kind, incident) in told {
+        // The outbox sends by time, and the end of one incident must not overtake the next.
+        for ((kind, incident), at_ms) in told.into_iter().zip(now_ms..) {
             let message = Message::new(
                 kind,
                 (tenant.as_str(), name),
                 rule,
                 |affected| rule.says(affected),
                 incident,
-                now_ms,
+                at_ms,
             );
             messages.extend(intents(tenant, &message));
         }
@@ -442,13 +458,12 @@ async fn insufficient_history(
 
 /// One message for each channel to notify.
 fn intents(tenant: &Tenant, message: &Message) -> BTreeMap<String, Intent> {
-    let body: Arc<str> = serde_json::to_string(message).unwrap_or_default().into();
     let to = message.incident.told.iter().flat_map(|told| told.to.iter());
     let intent = |channel: &String| {
         let intent = Intent {
             tenant: tenant.clone(),
             channel: channel.clone(),
-            body: body.clone(),
+            body: serde_json::to_string(&message.for_channel(channel)).unwrap_or_default().into(),
             at_ms: message.at_ms,
             taken: None,
             failed: None,

@@ -32,9 +32,12 @@ pub fn silences(state: &MetaState, tenant: &str) -> Vec<(String, Silence)> {
 pub fn standing(state: &MetaState, tenant: &str, rule: &str) -> (u64, Standing) {
     let known = state.alerts.standing(tenant, rule);
     // If this build cannot read a state written by a newer one, the rule starts with a fresh state.
-    let standing = known
-        .and_then(|known| serde_json::from_str(&known.body).ok())
-        .unwrap_or_else(|| Standing::new(format!("{tenant}/{rule}")));
+    let standing =
+        known.and_then(|known| serde_json::from_str(&known.body).ok()).unwrap_or_else(|| {
+            // A rule that is removed and made again must not repeat the ids of its messages.
+            let saved_ms = state.documents.get(tenant, RULES, rule).map_or(0, |of| of.newest.at_ms);
+            Standing::new(format!("{tenant}/{rule}@{saved_ms}"))
+        });
     (known.map_or(0, |known| known.version), standing)
 }
 
