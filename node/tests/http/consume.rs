@@ -78,6 +78,10 @@ async fn a_topic_is_read_on_where_it_was_left_and_what_is_read_again_counts_once
     assert!(slip.contains("did you mean `orders`?"), "{slip}");
     let lossy = [&orders[..], &["-X", "auto.offset.reset=latest"]].concat();
     assert!(said(consume(&node, &brokers, &lossy)).await.contains("`--from new` skips"));
+    for setting in ["enable.auto.offset.store=true", "enable.auto.commit=false"] {
+        let lossy = [&orders[..], &["-X", setting]].concat();
+        assert!(said(consume(&node, &brokers, &lossy)).await.contains("loses or repeats"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -138,6 +138,7 @@ pub async fn open(args: &ConsumeArgs) -> Result<(Source, Option<Ends>), CliError
         .set("auto.offset.reset", "earliest")
         // Offsets are stored explicitly, once the node has acknowledged the events.
         .set("enable.auto.offset.store", "false")
+        .set("enable.auto.commit", "true")
         .set("auto.commit.interval.ms", "1000")
         .set("enable.partition.eof", args.until_end.to_string())
         .set("statistics.interval.ms", "1000")
@@ -159,6 +160,14 @@ pub async fn open(args: &ConsumeArgs) -> Result<(Source, Option<Ends>), CliError
     if !matches!(config.get("auto.offset.reset"), Some("earliest" | "smallest" | "beginning")) {
         let why = "remove `auto.offset.reset`, which can lose records; `--from new` skips old ones";
         return Err(CliError::Usage(why.to_owned()));
+    }
+    for (name, needed) in [("enable.auto.offset.store", "false"), ("enable.auto.commit", "true")] {
+        if config.get(name) != Some(needed) {
+            return Err(CliError::Usage(format!(
+                "remove `{name}`: offsets are committed once the node has the events, and anything \
+                 else loses or repeats records"
+            )));
+        }
     }
     let context =
         Said { lag: AtomicI64::new(-1), last: Mutex::default(), resets: AtomicU64::new(0) };
