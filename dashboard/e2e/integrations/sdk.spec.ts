@@ -230,16 +230,14 @@ test("a browser that lets no request outlive its page sends beacons", async ({ p
   await expect.poll(() => site.counted("last_word")).toEqual([1, 1]);
 });
 
-test("a React chart moves by itself over one connection, and asks anew when its question changes", async ({
-  page,
-  site,
-}) => {
+/** Builds a program of the React package, and serves it as the page `/chart`. */
+async function serveReact(site: Site, entry: string): Promise<void> {
   const directory = mkdtempSync(join(tmpdir(), "tallymesh-chart-"));
   try {
     await build({
       configFile: false,
       logLevel: "error",
-      root: join(SDK, "react/examples"),
+      root: join(SDK, "react"),
       resolve: {
         alias: {
           "@tallymesh/client/read": join(SDK, "typescript/src/read/index.ts"),
@@ -249,7 +247,7 @@ test("a React chart moves by itself over one connection, and asks anew when its 
       define: { "process.env.NODE_ENV": '"development"' },
       build: {
         outDir: directory,
-        lib: { entry: "chart.tsx", formats: ["es"], fileName: () => "chart.js" },
+        lib: { entry, formats: ["es"], fileName: () => "chart.js" },
       },
     });
     site.serve("/chart.js", "text/javascript", readFileSync(join(directory, "chart.js"), "utf8"));
@@ -261,6 +259,28 @@ test("a React chart moves by itself over one connection, and asks anew when its 
     "text/html",
     `<div id="root"></div><script type="module" src="/chart.js"></script>`,
   );
+}
+
+test("a new reader shows nothing of the last one, and is kept up to date", async ({
+  page,
+  site,
+}) => {
+  await serveReact(site, "test/signIn.ts");
+  const order = (id: string) => site.node.send([{ event: "order", event_id: id } as never]);
+  await order("a");
+  await page.goto(`${site.url}/chart`);
+  await expect(page.locator("output")).toHaveText("none 1");
+  await page.getByRole("button").click();
+  await expect(page.locator("output")).toHaveText("none 1 none 1");
+  await order("b");
+  await expect(page.locator("output")).toHaveText("none 1 none 1 2");
+});
+
+test("a React chart moves by itself over one connection, and asks anew when its question changes", async ({
+  page,
+  site,
+}) => {
+  await serveReact(site, "examples/chart.tsx");
   await page.addInitScript(() => {
     const Native = EventSource;
     const open = new Set<EventSource>();

@@ -20,20 +20,14 @@ export function TallymeshProvider({ reader, children }: { reader: Reader; childr
 export const useReader = (): Reader => useContext(ReaderContext);
 
 /**
- * Answers are cached per reader. On a server, which renders pages for many people, they are cached
- * for one page only.
+ * All readers of a page share one cache, because a mounted component stays with the first cache
+ * that it used. On a server, which renders pages for many people, each gets a new one.
  */
-const kept = new WeakMap<Reader, QueryClient>();
-function keptBy(reader: Reader): QueryClient {
-  if (!("document" in globalThis)) return new QueryClient();
-  const known = kept.get(reader) ?? new QueryClient();
-  kept.set(reader, known);
-  return known;
-}
+const ofPage = "document" in globalThis ? new QueryClient() : undefined;
 
 /** The application's own `QueryClient` if it has one. */
-export function useQueries(reader: Reader): QueryClient {
-  const own = useMemo(() => keptBy(reader), [reader]);
+export function useQueries(): QueryClient {
+  const own = useMemo(() => ofPage ?? new QueryClient(), []);
   return useContext(QueryClientContext) ?? own;
 }
 

@@ -9,7 +9,7 @@ import {
   type Receipt,
   type Row,
 } from "@tallymesh/client/read";
-import { keepPreviousData, type UseQueryResult, useQuery } from "@tanstack/react-query";
+import { type UseQueryResult, useQuery } from "@tanstack/react-query";
 import { useEffect, useMemo } from "react";
 import { useIsLive, useQueries, useReader } from "./context.js";
 
@@ -104,7 +104,7 @@ export function useMetrics<Q extends Question>(
 export function useLive<Q extends Question>(question: Q, options: LiveOptions = {}): Live<Q> {
   const { enabled: isEnabled = true, isPushed = true, pollMs } = options;
   const reader = useReader();
-  const client = useQueries(reader);
+  const client = useQueries();
   const asked = pathOf(question);
   const key = useMemo(() => [ANSWERS, reader.id, asked], [reader, asked]);
   // The query in the form that the node answers and streams.
@@ -127,7 +127,8 @@ export function useLive<Q extends Question>(question: Q, options: LiveOptions = 
         }
       },
       enabled: isEnabled,
-      placeholderData: keepPreviousData,
+      // Another reader may be another user's.
+      placeholderData: (last, query) => (query?.queryKey[1] === reader.id ? last : undefined),
       // The node may be on this machine, and so reachable even when the browser is offline.
       networkMode: "always",
       retry: (failures, error) => !isRefusal(error) && !isLasting(error) && failures < RETRIES_MAX,

@@ -235,12 +235,32 @@ describe("the stream of a tab", () => {
     last().readyState = 2;
     last().send("error");
     count = 2;
-    await vi.advanceTimersByTimeAsync(11_000);
+    await vi.advanceTimersByTimeAsync(6_000);
     expect(last().queries).toHaveLength(1);
+    last().send("snapshot", { query: 0, answer: answer([at(1, 1)]) });
+    await vi.advanceTimersByTimeAsync(5_000);
     expect(seen).toEqual({ a: 1, b: 2 });
     for (const stop of stops) stop();
     await vi.advanceTimersByTimeAsync(1_000);
     expect(vi.getTimerCount()).toBe(0);
+  });
+
+  it("tells a watcher that its key has expired", async () => {
+    let response = () => Response.json(answer([at(1, 1)]));
+    vi.stubGlobal("fetch", async () => response());
+    vi.stubGlobal("EventSource", FakeStream);
+    const problems: unknown[] = [];
+    const stop = new Reader({ url: "http://node" }).watch(
+      { metric: "a" },
+      () => {},
+      (problem) => problems.push(problem),
+    );
+    await vi.advanceTimersByTimeAsync(1_000);
+    const expired = { title: "no", code: "unauthorized", status: 401 };
+    response = () => Response.json(expired, { status: 401 });
+    await vi.advanceTimersByTimeAsync(60_000);
+    expect(problems).toMatchObject([{ body: expired }]);
+    stop();
   });
 
   it("tries again later and later when it is refused", () => {

@@ -120,7 +120,6 @@ export class LiveFeed {
   #needsShortPath = false;
   /** Paths up to this length are not rejected for it. */
   #pathMax = SHORT_PATH_MAX;
-  #leftOut = new Set<string>();
   #heardMs = 0;
   /** When each answer that is no longer live stopped being updated. */
   readonly #endedMs = new Map<string, number>();
@@ -170,9 +169,9 @@ export class LiveFeed {
     return path === undefined ? this.#live.size > 0 : this.#live.has(path);
   }
 
-  /** Whether the stream has no room for this query, so that it must be polled. */
+  /** Whether this query must be polled: the stream has no room for it, or does not work. */
   isLeftOut(path: string): boolean {
-    return !this.#isPaused && this.#leftOut.has(path);
+    return !this.#isPaused && !this.#live.has(path);
   }
 
   /** Returns the current answer to this query, if it is live. */
@@ -207,10 +206,8 @@ export class LiveFeed {
   }
 
   #reopen(): void {
-    const all = [...this.#watchers.keys()].sort();
-    const wanted = all.slice(0, CARRIED_MAX);
+    const wanted = [...this.#watchers.keys()].sort().slice(0, CARRIED_MAX);
     while (this.#needsShortPath && streamPath(wanted).length > this.#pathMax) wanted.pop();
-    this.#leftOut = new Set(all.slice(wanted.length));
     if (this.#isPaused || wanted.length === 0) {
       this.#drop();
       return;

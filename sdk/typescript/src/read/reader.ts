@@ -15,7 +15,8 @@ export interface ReaderOptions {
   key?: string | undefined;
   /**
    * Returns the current user's key. It is sent in a header, so it appears in no URL or log. For
-   * pages that a node serves itself.
+   * pages that a node serves itself. It may be renewed, but another user needs another reader:
+   * answers and the open stream stay those of the earlier key.
    */
   sessionKey?: (() => string | null) | undefined;
   /**
@@ -32,7 +33,7 @@ export interface ReaderOptions {
 /** The pause before retrying a failed query doubles from the minimum up to the maximum. */
 const AGAIN_MIN_MS = 2_000;
 const AGAIN_MAX_MS = 60_000;
-/** How often a watched query is asked again if the stream has no room for it. */
+/** How often a watched query is asked again while the stream does not update it. */
 const POLL_MS = 10_000;
 
 /** Whether the same query may succeed later. An unknown metric appears with its first event. */
@@ -155,7 +156,9 @@ export class Reader {
       let answer: Answer | undefined;
       if (this.feed.isLeftOut(path)) {
         try {
-          answer = await this.ask(question, { signal: gone.signal, isOld: true });
+          // The node's cached answer may be older than what the stream has delivered.
+          const isOld = this.feed.freshMs(path) === 0;
+          answer = await this.ask(question, { signal: gone.signal, isOld });
         } catch (error) {
           if (!mayBeAnsweredLater(error)) return onProblem(error);
           if (error instanceof Problem && error.isLasting) onProblem(error);
