@@ -2,13 +2,13 @@
 //! records the result. If the node fails in between, another one sends the message again under the
 //! same id, by which most channels recognize the duplicate.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
-use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::alerts::{AlertsChange, CHANNELS, Intent};
@@ -28,9 +28,31 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for messages under way. The others are sent again, as after a crash.
 const LAST_MESSAGES_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Next attempt and current pause for each failing channel. The key includes the channel's version,
-/// so that a corrected channel is tried at once.
-type Backoffs = HashMap<(Tenant, String, u64), (Instant, Duration)>;
+/// Tenant, name and version of a channel. With the version, a corrected channel is tried at once.
+type ChannelKey = (Tenant, String, u64);
+
+/// Next attempt and current pause for each failing channel.
+#[derive(Default)]
+struct Backoffs(HashMap<ChannelKey, (Instant, Duration)>);
+
+impl Backoffs {
+    fn is_due(&self, channel: &ChannelKey) -> bool {
+        self.0.get(channel).is_none_or(|(until, _)| *until <= Instant::now())
+    }
+
+    /// Records the result of [`send_one`].
+    fn note(&mut self, channel: ChannelKey, pause: Option<Option<Duration>>) {
+        let (now, last) = (Instant::now(), self.0.remove(&channel));
+        // Old entries belong to channels that have changed since.
+        self.0.retain(|_, (until, _)| *until + CHANNEL_PAUSE_MAX > now);
+        let Some(asked) = pause else { return };
+        // The pause only grows if the channel does not request one itself.
+        let factor = if asked.is_some() { 1 } else { 2 };
+        let usual =
+            last.map_or(CHANNEL_PAUSE, |(_, pause)| (pause * factor).min(CHANNEL_PAUSE_MAX));
+        self.0.insert(channel, (now + asked.unwrap_or(usual).min(CHANNEL_PAUSE_MAX), usual));
+    }
+}
 
 /// This process, as a sender of messages.
 struct Sender {
@@ -55,28 +77,25 @@ impl Sender {
 pub async fn run(app: Arc<App>, mut context: Context) {
     let me = &Sender { id: app.ids.next() as u64, failing: Mutex::default() };
     let mut changes = app.router.agreed_changes();
-    let mut notifier: Option<Notifier> = None;
-    let mut backoffs = Backoffs::new();
+    let (notifier, mut backoffs) = (OnceLock::new(), Backoffs::default());
+    // Each channel has at most one message under way, and waits for no other channel.
+    let (mut under_way, mut busy) = (FuturesUnordered::new(), HashSet::new());
     loop {
         let state = changes.borrow_and_update().clone();
         let is_busy = !state.alerts.outbox().is_empty();
-        if is_busy && app.router.leads_metadata() {
-            if notifier.is_none() {
-                // The notifier is created when first needed, because that reads the system's
-                // certificates.
-                let made = Notifier::of(&app.config.alerts);
-                notifier = made
-                    .inspect_err(|why| {
-                        tracing::error!(error = why, "this node cannot send alert messages")
-                    })
-                    .ok();
-            }
-            if let Some(notifier) = &notifier {
-                let waiting = oldest_of_each_channel(state.alerts.outbox());
-                let mut sending = pin!(send(&app, notifier, me, waiting, &mut backoffs));
-                if context.wait(&mut sending).await.is_none() {
-                    let _ = tokio::time::timeout(LAST_MESSAGES_TIME_MAX, sending).await;
-                    return;
+        if is_busy
+            && app.router.leads_metadata()
+            && let Some(notifier) = notifier_of(&app, &notifier)
+        {
+            for (id, intent) in oldest_of_each_channel(state.alerts.outbox()) {
+                let (tenant, name) = (intent.tenant.clone(), intent.channel.clone());
+                let document = state.documents.get(tenant.as_str(), CHANNELS, &name);
+                let version = document.map_or(0, |channel| channel.newest.version);
+                let (app, channel) = (&*app, (tenant.clone(), name.clone(), version));
+                if backoffs.is_due(&channel) && busy.insert((tenant, name)) {
+                    under_way.push(async move {
+                        (channel, send_one(app, notifier, me, &id, &intent).await)
+                    });
                 }
             }
         }
@@ -86,14 +105,35 @@ pub async fn run(app: Arc<App>, mut context: Context) {
             }
         };
         let pause = if is_busy { LOOK_EVERY } else { Duration::MAX };
-        if context.wait(tokio::time::timeout(pause, news)).await.is_none() {
+        let next = async {
+            tokio::select! {
+                biased;
+                Some(sent) = under_way.next() => Some(sent),
+                _ = tokio::time::timeout(pause, news) => None,
+            }
+        };
+        let Some(sent) = context.wait(next).await else {
+            let _ = tokio::time::timeout(LAST_MESSAGES_TIME_MAX, under_way.count()).await;
             return;
+        };
+        if let Some(((tenant, name, version), pause)) = sent {
+            busy.remove(&(tenant.clone(), name.clone()));
+            backoffs.note((tenant, name, version), pause);
         }
     }
 }
 
-/// Selects the oldest message of each channel. So messages arrive in order, and a slow channel does
-/// not delay others.
+/// Creates the notifier when it is first needed, because that reads the system's certificates.
+fn notifier_of<'a>(app: &App, made: &'a OnceLock<Notifier>) -> Option<&'a Notifier> {
+    made.get().or_else(|| {
+        let notifier = Notifier::of(&app.config.alerts).inspect_err(|why| {
+            tracing::error!(error = why, "this node cannot send alert messages");
+        });
+        notifier.ok().map(|notifier| made.get_or_init(|| notifier))
+    })
+}
+
+/// Selects the oldest message of each channel. So messages arrive in order.
 fn oldest_of_each_channel(outbox: &BTreeMap<String, Arc<Intent>>) -> Vec<(String, Arc<Intent>)> {
     let mut next: BTreeMap<(&Tenant, &str), (&String, &Arc<Intent>)> = BTreeMap::new();
     for (id, intent) in outbox {
@@ -103,50 +143,6 @@ fn oldest_of_each_channel(outbox: &BTreeMap<String, Arc<Intent>>) -> Vec<(String
         }
     }
     next.into_values().map(|(id, intent)| (id.clone(), intent.clone())).collect()
-}
-
-async fn send(
-    app: &App,
-    notifier: &Notifier,
-    me: &Sender,
-    waiting: Vec<(String, Arc<Intent>)>,
-    backoffs: &mut Backoffs,
-) {
-    let (now, agreed) = (Instant::now(), app.router.agreed());
-    // Old entries belong to channels that have changed since.
-    backoffs.retain(|_, (until, _)| *until + CHANNEL_PAUSE_MAX > now);
-    let version = |intent: &Intent| {
-        let channel =
-            agreed.state().documents.get(intent.tenant.as_str(), CHANNELS, &intent.channel);
-        channel.map_or(0, |channel| channel.newest.version)
-    };
-    let due: Vec<_> = waiting
-        .into_iter()
-        .map(|(id, intent)| {
-            ((intent.tenant.clone(), intent.channel.clone(), version(&intent)), id, intent)
-        })
-        .filter(|(channel, ..)| backoffs.get(channel).is_none_or(|(until, _)| *until <= now))
-        .map(|(channel, id, intent)| async move {
-            let sent = send_one(app, notifier, me, &id, &intent).await;
-            (channel, sent)
-        })
-        .collect();
-    for (channel, pause) in join_all(due).await {
-        match pause {
-            None => drop(backoffs.remove(&channel)),
-            Some(asked) => {
-                // The pause only grows if the channel does not request one itself.
-                let factor = if asked.is_some() { 1 } else { 2 };
-                let usual = backoffs
-                    .get(&channel)
-                    .map_or(CHANNEL_PAUSE, |(_, pause)| (*pause * factor).min(CHANNEL_PAUSE_MAX));
-                backoffs.insert(
-                    channel,
-                    (Instant::now() + asked.unwrap_or(usual).min(CHANNEL_PAUSE_MAX), usual),
-                );
-            }
-        }
-    }
 }
 
 /// Sends one message. Returns `None` if the message is finished with, or `Some` if it must be

@@ -1,4 +1,4 @@
-//! What is told when a node comes back, or a rule does.
+//! What is told when a node comes back, a rule does, or a channel hangs.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -74,4 +74,19 @@ async fn a_rule_that_is_made_again_sends_messages_with_new_ids() {
         assert_eq!(receiver.next(200).await["status"], "resolved");
     }
     assert_ne!(ids[0], ids[1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_channel_that_hangs_holds_up_no_other() {
+    let (node, silent) = (node().await, Receiver::new().await);
+    let receiver = receiver_of(&node).await;
+    let channel = json!({"kind": "webhook", "url": silent.url()});
+    assert!(node.put_json("/v1/channels/silent", &channel).await.is_ok());
+    save(&node, "first", json!({"fleet": "disk_free < 100%", "to": "silent"})).await;
+    let _unanswered = in_time("a message", silent.0.accept()).await.expect("a connection");
+    save(&node, "second", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+    receiver.next(200).await;
+    let agreed = node.node().app().router.agreed();
+    let waiting = agreed.state().alerts.outbox().values().find(|of| of.channel == "silent");
+    assert_eq!(waiting.expect("it is not delivered").failed, None, "it has not timed out yet");
 }
