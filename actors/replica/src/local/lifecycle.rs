@@ -196,11 +196,14 @@ impl LocalShards {
     }
 
     /// Number of events that the replica on this node has counted, and its newest log time. `None`
-    /// if there is no replica.
+    /// if there is no replica, or it has received nothing.
     pub fn copy_here(&self, shard: ShardId) -> Option<(u64, i64)> {
         let running = self.shard(shard)?;
+        // A follower applies nothing of its log until it hears what is committed.
+        let has_log = self.last_of(shard).is_ok_and(|last| last.is_some());
         let applied = running.parts.state.read();
-        applied.last_log_id.map(|_| (applied.state.counters().events, applied.state.log_time_ms()))
+        (has_log || applied.last_log_id.is_some())
+            .then(|| (applied.state.counters().events, applied.state.log_time_ms()))
     }
 
     /// Why the replica on this node has stopped, unless it is expected to restart by itself.

@@ -3,8 +3,10 @@
 use std::sync::atomic::AtomicU64;
 
 use futures::FutureExt;
+use tallymesh_cluster::Fate;
 use tallymesh_cluster::meta::audit::Author;
 use tallymesh_protocol::shard_settings::IdAging;
+use tallymesh_replica::raft::Peer;
 use tallymesh_replica::replicator::ReplicatorError;
 
 use super::*;
@@ -159,6 +161,30 @@ async fn a_replica_that_was_left_behind_does_not_know_the_dates_of_what_it_lacks
     until("they are gone", || cluster.connected().len() == 1).await;
     let loss = cluster.plan_recovery().await.expect("a plan").shards.remove(0);
     assert_eq!((loss.events, loss.missing, loss.late_from_ms), (10, Some(10), Some(0)));
+    drop(kept_open);
+    router.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_continues_with_a_replica_that_has_applied_nothing_of_its_log() {
+    let nodes = cluster_with((0..3).map(|_| Arc::new(RealDisk)).collect(), Some(2)).await;
+    until("all are ready", || nodes.iter().all(|node| node.0.is_ready())).await;
+    let placed = nodes[0].1.state().placement[0].replicas.clone();
+    let (others, left): (Vec<_>, Vec<_>) =
+        nodes.iter().partition(|node| placed.contains(&node.1.me()));
+    let (router, cluster, _) = left[0];
+    futures::future::join_all(others.iter().map(|node| node.0.shutdown())).await;
+    until("they are gone", || cluster.connected().len() == 1).await;
+    let fate = async || cluster.plan_recovery().await.expect("a plan").shards.remove(0).fate;
+
+    let kept_open = router.local().lock_replicas().await;
+    cluster.open_replica(SHARD).await;
+    assert_eq!(fate().await, Fate::Lost, "it has no log");
+    // Without a majority, this first entry is never committed.
+    let members = nodes.iter().map(|node| (node.1.me(), Peer::default())).collect();
+    cluster.replica(SHARD).expect("is open").initialize(members).await.expect("is logged");
+    until("it has a log", || router.local().last_of(SHARD).is_ok_and(|last| last.is_some())).await;
+    assert_eq!(fate().await, Fate::Here);
     drop(kept_open);
     router.shutdown().await;
 }
