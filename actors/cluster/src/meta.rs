@@ -244,6 +244,10 @@ pub enum MetaCommand {
     },
     RemoveKey {
         id: String,
+        /// Whether to check [`MetaState::may_lose_key`]. Set only when every member's build
+        /// does so ([`FORMAT_LAST_ADMIN`](tallymesh_protocol::log_format::FORMAT_LAST_ADMIN)).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        spares_last_admin: bool,
     },
     LimitTenant {
         tenant: Tenant,

@@ -131,6 +131,21 @@ async fn key_of_the_process_itself_works_before_and_after_there_are_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn admin_keys_that_are_revoked_at_the_same_moment_leave_one() {
+    let (node, mut admin) = keyed().await;
+    made(&node, &admin, json!({"scopes": ["query"]})).await;
+    for _ in 0..10 {
+        let keys = [made(&node, &admin, json!({"scopes": ["admin"]})).await.0, admin];
+        let own = |key: &str| node.request(Method::DELETE, &format!("/v1/keys/{}", &key[5..13]));
+        let answers = join_all(keys.iter().map(|key| with(key, own(key)))).await;
+        let refused = answers.iter().position(|answer| !answer.is_ok()).expect("one is refused");
+        assert!(answers[1 - refused].is_ok(), "{answers:?}");
+        assert!(answers[refused].body.to_string().contains("last admin key"), "{answers:?}");
+        admin = keys[refused].clone();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_revoked_opens_nothing_and_ends_what_is_open() {
     let (node, admin) = keyed().await;
     let (reader, id) = made(&node, &admin, json!({"scopes": ["query"]})).await;

@@ -98,5 +98,8 @@ pub const FORMAT_OUTAGES: u16 = 32;
 /// log and among earlier documents. What has expired is recorded for a tenant and a metric together.
 /// Only if all members run a build that does so.
 pub const FORMAT_SHARES: u16 = 33;
+/// 34: no new entries for shards, but the last admin key stays when two are revoked at once. Only
+/// if all members run a build that does so.
+pub const FORMAT_LAST_ADMIN: u16 = 34;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_SHARES;
+pub const FORMAT: u16 = FORMAT_LAST_ADMIN;

@@ -118,7 +118,10 @@ impl MetaState {
             MetaCommand::AddKey { id, record, at_ms, ends } => {
                 self.add_key(id, record, at_ms, ends)
             }
-            MetaCommand::RemoveKey { id } => {
+            MetaCommand::RemoveKey { id, spares_last_admin } => {
+                if spares_last_admin {
+                    self.may_lose_key(&id)?;
+                }
                 self.remove_key(&id);
                 Ok(())
             }

@@ -310,7 +310,7 @@ impl Subject {
             MetaCommand::AddKey { id, ends: Some((old, _)), .. } => {
                 new("key.rotate", format!("{old}, now {id}"), Of::Rotated(old.clone(), id.clone()))
             }
-            MetaCommand::RemoveKey { id } => new(KEY_REVOKE, id.clone(), Of::Key(id.clone())),
+            MetaCommand::RemoveKey { id, .. } => new(KEY_REVOKE, id.clone(), Of::Key(id.clone())),
             MetaCommand::AddTenant { tenant, .. } => {
                 new("tenant.create", tenant.to_string(), Of::Tenant(tenant.to_string()))
             }

@@ -171,6 +171,19 @@ impl MetaState {
     pub fn has_admin_key(&self, but: Option<&str>) -> bool {
         self.keys.iter().any(|(id, key)| Some(id.as_str()) != but && key.is_permanent_admin())
     }
+
+    /// Checks that the other keys can still be managed without this one.
+    ///
+    /// # Errors
+    /// It is the last admin key, and not the last key. The text is for operators.
+    pub fn may_lose_key(&self, id: &str) -> Result<(), String> {
+        if self.keys.len() > 1 && self.has_admin_key(None) && !self.has_admin_key(Some(id)) {
+            let why = "this is the last admin key, which is needed to manage the other keys: \
+                       create another admin key first, or revoke the others before it";
+            return Err(why.to_owned());
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -249,7 +262,8 @@ mod tests {
         );
         let json = serde_json::to_string(&state.keys).expect("JSON");
         assert_eq!(serde_json::from_str::<Keys>(&json).expect("reads"), state.keys);
-        state.apply(MetaCommand::RemoveKey { id: "a".to_owned() }).expect("removed");
+        let remove = MetaCommand::RemoveKey { id: "a".to_owned(), spares_last_admin: true };
+        state.apply(remove).expect("removed");
         assert_eq!(state.keys.keys().collect::<Vec<_>>(), ["b", "c"]);
     }
 }

@@ -12,6 +12,7 @@ use tallymesh_cluster::meta::keys::text::{KeyDigest, NewKey};
 use tallymesh_protocol::access::{Narrowing, Scope, Scopes};
 use tallymesh_protocol::dashboard::DASHBOARDS;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
+use tallymesh_protocol::log_format::FORMAT_LAST_ADMIN;
 use tallymesh_protocol::query::request::check_single_filters;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::rfc3339;
@@ -429,18 +430,15 @@ async fn revoke(
     app.router.prepare_change().await?;
     let record = find(&app, &caller, &id)?;
     let agreed = app.router.agreed();
-    let is_last_way_in = !agreed.state().has_admin_key(Some(&id))
-        && agreed.state().has_admin_key(None)
-        && !app.auth.keyring.is_configured();
-    let is_last_way_in = is_last_way_in && !app.config.auth.open;
-    if is_last_way_in && agreed.state().keys.len() > 1 {
-        let detail = "this is the last admin key, which is needed to manage the other keys: \
-                      create another admin key first, or revoke the others before it";
-        return Err(bad("id", detail).into());
+    let needs_admin = !app.auth.keyring.is_configured() && !app.config.auth.open;
+    if needs_admin {
+        agreed.state().may_lose_key(&id).map_err(|why| bad("id", why))?;
     }
+    // Checked again when it is applied, because another admin key may be revoked meanwhile.
+    let spares_last_admin = needs_admin && agreed.state().all_read(FORMAT_LAST_ADMIN);
     let about = shown(&app, &id, &record);
-    let revoked =
-        app.router.change(&caller.author(), MetaCommand::RemoveKey { id: id.clone() }).await;
+    let command = MetaCommand::RemoveKey { id: id.clone(), spares_last_admin };
+    let revoked = app.router.change(&caller.author(), command).await;
     revoked.map_err(|why| Problem::new(ErrorCode::BadParameter, why))?;
     app.router.has_heard(|state| !state.keys.contains_key(&id)).await;
     app.auth.keyring.refresh();

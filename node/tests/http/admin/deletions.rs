@@ -169,7 +169,8 @@ async fn a_deletion_leaves_a_metric_that_holds_counts_of_an_earlier_definition()
     send(&node, None, &events("order", 50)).await;
     define("sales", "order").await;
     // The audit log forgets these changes, as it does in any cluster that runs for long.
-    let (entry, command) = (" ".repeat(1 << 20), MetaCommand::RemoveKey { id: "none".into() });
+    let entry = " ".repeat(1 << 20);
+    let command = MetaCommand::RemoveKey { id: "none".into(), spares_last_admin: false };
     let filler = MetaCommand::Audited { entry, command: command.into() };
     node.node().app().router.decide(filler).await.expect("decided");
     assert_eq!(node.node().app().router.agreed().state().audit.entries.len(), 1);

@@ -139,7 +139,11 @@ mod tests {
         add(&mut state, "newer", None, Some(("both", 500)));
         log.write(&state, 0, &mut BTreeSet::new()).await.unwrap();
         for (id, at_ms) in [("ahead", 900), ("both", 700), ("expired", 20), ("revoked", 30)] {
-            change(&mut state, at_ms, MetaCommand::RemoveKey { id: id.to_owned() });
+            change(
+                &mut state,
+                at_ms,
+                MetaCommand::RemoveKey { id: id.to_owned(), spares_last_admin: false },
+            );
         }
         log.write(&state, 0, &mut BTreeSet::new()).await.unwrap();
 
