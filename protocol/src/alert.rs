@@ -49,10 +49,18 @@ pub use watched::{Watched, one_or_several};
 /// Values of the dimensions that a rule is grouped by. Empty for a rule without groups.
 pub type Group = BTreeMap<String, Option<String>>;
 
+/// Maximum number of characters of a value that [`named`] shows.
+const NAMED_CHARS_MAX: usize = 200;
+
 /// A group as readable text: `country_code = DE, source = ios`.
 pub fn named(group: &Group) -> String {
     let one = |(name, value): (&String, &Option<String>)| {
-        format!("{name} = {}", value.as_deref().unwrap_or("(none)"))
+        // Whoever sends events chooses the values, and must not be able to forge a line.
+        let value = value.as_deref().unwrap_or("(none)").replace(char::is_control, " ");
+        match value.char_indices().nth(NAMED_CHARS_MAX) {
+            Some((end, _)) => format!("{name} = {}…", &value[..end]),
+            None => format!("{name} = {value}"),
+        }
     };
     group.iter().map(one).collect::<Vec<_>>().join(", ")
 }

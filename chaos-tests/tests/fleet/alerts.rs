@@ -192,7 +192,7 @@ async fn an_incident_is_one_also_when_its_messenger_dies_before_it_can_say_so() 
         second.mail.0
     );
     let is_marked = |told: &Told| {
-        told.slack.0["text"].as_str().is_some_and(|text| text.contains("repeated after a failover"))
+        told.slack.0["text"].as_str().is_some_and(|text| text.contains("may be a repeat"))
     };
     ensure!(!is_marked(&first) && is_marked(&second), "{}", second.slack.0);
     for (_, waits) in [&mut second.webhook, &mut second.slack, &mut second.pager] {

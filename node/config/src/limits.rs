@@ -216,8 +216,5 @@ const _: () = {
     assert!(BODY_KEPT_BYTES_MAX < CONNECTION_BUFFER_BYTES_MAX);
     assert!(BODY_RESERVED_FIRST_BYTES <= BODY_RESERVED_AHEAD_BYTES_MAX);
     assert!(KAFKA_UNAUTHENTICATED_BYTES_MAX <= KAFKA_PIECE_BYTES);
-    // Sending a message succeeds or times out before the sender's claim on it expires and another
-    // node takes over.
-    assert!((CHANNEL_TIMEOUT.as_millis() as i64) < tallymesh_cluster::meta::alerts::TAKEN_MS);
     assert!(DEAD_LETTERS_PAGE_DEFAULT <= DEAD_LETTERS_PAGE_MAX);
 };

@@ -57,6 +57,11 @@ impl Receiver {
     /// Returns the next mail. Acts as an SMTP server without encryption that refuses recipients
     /// named gone@.
     async fn next_mail(&self) -> String {
+        self.next_mail_but_for("nobody@").await
+    }
+
+    /// Like [`Self::next_mail`], but asks to try this recipient again later.
+    async fn next_mail_but_for(&self, put_off: &str) -> String {
         in_time("a mail", async {
             let (stream, _) = self.0.accept().await.expect("a connection");
             let (mut stream, mut said, mut is_mail) =
@@ -75,6 +80,7 @@ impl Receiver {
                     line if line.starts_with("EHLO") => "250-here\r\n250 AUTH PLAIN",
                     line if line.starts_with("AUTH") => "235 welcome",
                     line if line.starts_with("RCPT TO:<gone@") => "550 nobody of that name",
+                    line if line.starts_with("RCPT") && line.contains(put_off) => "450 later",
                     _ => "250 yes",
                 };
                 is_mail = answer.starts_with("354");

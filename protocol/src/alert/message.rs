@@ -122,7 +122,7 @@ impl Message {
 
     /// A title of one line.
     pub fn title(&self) -> String {
-        let first = self.says.first().map(String::as_str).unwrap_or_default();
+        let first = self.says.first().map_or("a group that cannot be named", String::as_str);
         match self.kind {
             Kind::Begun if self.incident.group_count() <= 1 => format!("{}: {first}", self.rule),
             Kind::Begun => {

@@ -12,8 +12,8 @@ use super::rule::{Rule, Severity, Unknown};
 use super::{Group, IncompleteLook, Terms};
 use crate::time::MINUTE_MS;
 
-/// Maximum number and total size in bytes of the groups that an incident stores individually.
-/// Further groups are only counted.
+/// Maximum number and total size in bytes of JSON of the groups that an incident stores
+/// individually. Further groups are only counted.
 const GROUPS_MAX: usize = 100;
 const GROUPS_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of past incidents that a rule keeps, and of groups kept for each.
@@ -150,7 +150,15 @@ impl Incident {
 }
 
 fn bytes(group: &Group) -> usize {
-    group.iter().map(|(name, value)| name.len() + value.as_ref().map_or(0, String::len)).sum()
+    let text = |text: &String| -> usize {
+        let escaped = |byte| match byte {
+            ..b' ' => r"\u0000".len(),
+            b'"' | b'\\' => 2,
+            _ => 1,
+        };
+        text.bytes().map(escaped).sum()
+    };
+    group.iter().map(|(name, value)| text(name) + value.as_ref().map_or(0, text)).sum()
 }
 
 impl Standing {
@@ -359,7 +367,7 @@ impl Standing {
     }
 
     /// Serialises the state. If it would exceed the limit, the causes of incidents are dropped,
-    /// because they can be determined again.
+    /// because they can be determined again, and then the oldest incidents.
     pub fn written(&self, bytes_max: usize) -> Option<String> {
         let text = serde_json::to_string(self).ok()?;
         if text.len() <= bytes_max {
@@ -367,7 +375,12 @@ impl Standing {
         }
         let mut less = self.clone();
         less.open.iter_mut().chain(&mut less.past).for_each(|incident| incident.cause = None);
-        serde_json::to_string(&less).ok()
+        loop {
+            let text = serde_json::to_string(&less).ok()?;
+            if text.len() <= bytes_max || less.past.pop().is_none() {
+                return Some(text);
+            }
+        }
     }
 
     /// Returns the messages to send now. The beginning and the end of an incident are each reported

@@ -73,8 +73,8 @@ fn all(app: &App, caller: &Caller) -> List {
     let agreed = app.router.agreed();
     let (state, tenant) = (agreed.state(), caller.tenant.as_str());
     let shown = |(name, document): (&str, &Arc<Document>)| {
-        let channel =
-            read(document).map(|channel| channel.completed(app.config.alerts.default_mail()));
+        let channel = read(document)
+            .map(|channel| channel.completed(app.config.alerts.default_mail(), &caller.tenant));
         let last = state.alerts.sent(tenant, name);
         Shown {
             name: name.to_owned(),
@@ -127,7 +127,12 @@ async fn put(
     let wanted: Channel = json_body(body).await?;
     let before = find(&app, &caller, CHANNELS, &name).and_then(|document| read(&document));
     let channel = wanted.with_secrets_of(before.as_ref());
-    channel.clone().completed(app.config.alerts.default_mail()).check()?;
+    if channel.borrows_sender(app.config.alerts.default_mail(), &caller.tenant) {
+        let detail = "mail through the cluster's server has the cluster's sender: omit `from`, or \
+                      give a `server` of your own";
+        return Err(Problem::new(ErrorCode::BadParameter, detail).field("from").into());
+    }
+    channel.clone().completed(app.config.alerts.default_mail(), &caller.tenant).check()?;
     change(&app, &caller, (CHANNELS, &name), None, text(&channel)?).await?;
     Ok(Json(all(&app, &caller)))
 }
@@ -179,7 +184,7 @@ async fn test(
     let channel = read(&document).ok_or_else(|| {
         Problem::new(ErrorCode::BadParameter, "a newer version wrote this channel")
     })?;
-    let channel = channel.completed(app.config.alerts.default_mail());
+    let channel = channel.completed(app.config.alerts.default_mail(), &caller.tenant);
     let notifier =
         Notifier::of(&app.config.alerts).map_err(|why| Problem::new(ErrorCode::Internal, why))?;
     let now_ms = app.now_ms();

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tallymesh_protocol::alert::{Message, one_or_several};
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::tenant::Tenant;
 use utoipa::ToSchema;
 
 use mail::Email;
@@ -42,8 +43,9 @@ pub enum Channel {
         #[serde(default)]
         #[schema(value_type = String, required = false)]
         key: Secret,
-        /// URL of the API. For EU accounts, use `https://events.eu.pagerduty.com/v2/enqueue`.
-        #[serde(default = "pagerduty::address")]
+        /// URL of the API. For EU accounts, use `https://events.eu.pagerduty.com/v2/enqueue`. If
+        /// an update omits it, it stays as it is.
+        #[serde(default)]
         #[schema(default = "https://events.pagerduty.com/v2/enqueue")]
         url: String,
     },
@@ -160,6 +162,7 @@ impl Channel {
                 Self::Slack { url: kept(url, old) }
             }
             (Self::PagerDuty { key, url }, Some(Self::PagerDuty { key: old, url: old_url })) => {
+                let url = if url.is_empty() { old_url.clone() } else { url };
                 // A new URL must not receive the old key.
                 let is_known = url == *old_url || url == pagerduty::address();
                 Self::PagerDuty { key: if is_known { kept(key, old) } else { key }, url }
@@ -173,21 +176,42 @@ impl Channel {
                     if url.0.is_empty() || url == *old { kept(secret, old_secret) } else { secret };
                 Self::Webhook { url: kept(url, old), secret }
             }
-            (Self::Email { server, from, to }, Some(Self::Email { server: old, .. })) => {
-                Self::Email { server: kept(server, old), from, to }
+            (
+                Self::Email { server, from, to },
+                Some(Self::Email { server: old, from: old_from, .. }),
+            ) => {
+                // Whoever removes the sender as well wants the cluster's mail server.
+                let is_removed = from.is_empty() && !old_from.is_empty();
+                Self::Email {
+                    server: if is_removed { server } else { kept(server, old) },
+                    from,
+                    to,
+                }
+            }
+            (Self::PagerDuty { key, url }, _) if url.is_empty() => {
+                Self::PagerDuty { key, url: pagerduty::address() }
             }
             (new, _) => new,
         }
     }
 
-    /// Fills in the cluster's mail server if the channel has none.
+    /// Whether a tenant names a sender for the cluster's mail server. Only operators may, because
+    /// that server vouches for whatever address it is given.
+    pub fn borrows_sender(&self, own: DefaultMail<'_>, tenant: &Tenant) -> bool {
+        let Self::Email { server, from, .. } = self else { return false };
+        let uses_own_server = server.0.is_empty() && !own.server.is_empty();
+        uses_own_server && !from.is_empty() && from != own.from && *tenant != Tenant::default()
+    }
+
+    /// Fills in the cluster's mail server and sender if the channel has none, or may not have one.
     #[must_use]
-    pub fn completed(self, own: DefaultMail<'_>) -> Self {
+    pub fn completed(self, own: DefaultMail<'_>, tenant: &Tenant) -> Self {
+        let is_borrowed = self.borrows_sender(own, tenant);
         let or = |said: String, own: &str| if said.is_empty() { own.to_owned() } else { said };
         match self {
             Self::Email { server, from, to } => Self::Email {
                 server: Secret(or(server.0, own.server)),
-                from: or(from, own.from),
+                from: if is_borrowed { own.from.to_owned() } else { or(from, own.from) },
                 to,
             },
             other => other,

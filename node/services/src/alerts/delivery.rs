@@ -1,7 +1,7 @@
 //! The delivery status of alert messages.
 
 use tallymesh_cluster::meta::MetaState;
-use tallymesh_cluster::meta::alerts::CHANNELS;
+use tallymesh_cluster::meta::alerts::{CHANNELS, Sent};
 use tallymesh_protocol::alert::{Incident, Message};
 
 /// Status of the latest message about an incident to a channel.
@@ -48,8 +48,13 @@ pub fn of(state: &MetaState, tenant: &str, incident: &str, channel: &str) -> Opt
 /// Whether a refused message should be sent again, because the channel's settings have changed
 /// since.
 pub fn is_untold(state: &MetaState, tenant: &str, incident: &Incident, channel: &str) -> bool {
-    let Some(Delivery::Refused { at_ms, .. }) = of(state, tenant, &incident.id, channel) else {
-        return false;
+    // If the result was forgotten, the channel's last one stands in, unless that is older.
+    let told_ms = incident.told.as_ref().map_or(i64::MAX, |told| told.at_ms);
+    let last = state.alerts.sent(tenant, channel).filter(|last| last.at_ms >= told_ms);
+    let at_ms = match (of(state, tenant, &incident.id, channel), last) {
+        (Some(Delivery::Refused { at_ms, .. }), _) => at_ms,
+        (None, Some(Sent { at_ms, failure: Some(_) })) => *at_ms,
+        _ => return false,
     };
     state
         .documents

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use tallymesh_cluster::meta::alerts::{AlertsChange, Intent, Judged, STANDING_BYTES_MAX};
 use tallymesh_cluster::meta::documents::Document;
 use tallymesh_cluster::meta::{MetaCommand, MetaState};
-use tallymesh_protocol::alert::{Message, Rule, Standing, Terms, Unjudged, Watch};
+use tallymesh_protocol::alert::{Kind, Message, Rule, Standing, Terms, Unjudged, Watch};
 use tallymesh_protocol::error::Problem;
 use tallymesh_protocol::log_format::FORMAT_DOCUMENTS;
 use tallymesh_protocol::tenant::Tenant;
@@ -18,6 +18,7 @@ use tallymesh_supervision::Context;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::delivery::Delivery;
 use super::read::{Minutes, minutes_per_read, read};
 use super::{RULES, delivery, describe_query, fleet, history, rule, silences, standing, unusual};
 use crate::App;
@@ -360,7 +361,13 @@ fn conclude(
                 incident,
                 at_ms,
             );
-            messages.extend(intents(tenant, &message));
+            // Reminders would pile up for a channel that is down.
+            let is_needed = |(_, intent): &(String, Intent)| {
+                let last =
+                    || delivery::of(state, tenant.as_str(), &message.incident.id, &intent.channel);
+                kind != Kind::Again || !matches!(last(), Some(Delivery::Waiting { .. }))
+            };
+            messages.extend(intents(tenant, &message).into_iter().filter(is_needed));
         }
     }
     after.forget_the_oldest();

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tallymesh_cluster::meta::MetaCommand;
-use tallymesh_cluster::meta::alerts::{AlertsChange, CHANNELS, Intent};
+use tallymesh_cluster::meta::alerts::{AlertsChange, CHANNELS, Intent, TAKEN_MS, WAITING_MAX};
 use tallymesh_protocol::alert::Message;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_supervision::Context;
@@ -27,30 +27,45 @@ use crate::limits::{
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for messages under way. The others are sent again, as after a crash.
 const LAST_MESSAGES_TIME_MAX: Duration = Duration::from_secs(2);
+/// How often the claim on a message is renewed while a slow channel works on it.
+const RENEW_EVERY: Duration = Duration::from_millis(TAKEN_MS as u64 / 3);
+/// With this many messages of a tenant waiting, failing channels lose their oldest ones. A full
+/// outbox would keep all of the tenant's rules from firing.
+const CROWDED_FROM: usize = WAITING_MAX / 4 * 3;
 
 /// Tenant, name and version of a channel. With the version, a corrected channel is tried at once.
 type ChannelKey = (Tenant, String, u64);
 
-/// Next attempt and current pause for each failing channel.
+/// The pause of each failing channel.
 #[derive(Default)]
-struct Backoffs(HashMap<ChannelKey, (Instant, Duration)>);
+struct Backoffs(HashMap<ChannelKey, Backoff>);
+
+struct Backoff {
+    since: Instant,
+    pause: Duration,
+    /// What the pause would be if the channel had not asked for one.
+    usual: Duration,
+}
 
 impl Backoffs {
-    fn is_due(&self, channel: &ChannelKey) -> bool {
-        self.0.get(channel).is_none_or(|(until, _)| *until <= Instant::now())
+    /// Only attempts make room, so a crowded channel does not get long pauses.
+    fn is_due(&self, channel: &ChannelKey, is_crowded: bool) -> bool {
+        self.0.get(channel).is_none_or(|Backoff { since, pause, .. }| {
+            since.elapsed() >= if is_crowded { CHANNEL_PAUSE } else { *pause }
+        })
     }
 
     /// Records the result of [`send_one`].
     fn note(&mut self, channel: ChannelKey, pause: Option<Option<Duration>>) {
-        let (now, last) = (Instant::now(), self.0.remove(&channel));
+        let last = self.0.remove(&channel);
         // Old entries belong to channels that have changed since.
-        self.0.retain(|_, (until, _)| *until + CHANNEL_PAUSE_MAX > now);
+        self.0.retain(|_, old| old.since.elapsed() < old.pause + CHANNEL_PAUSE_MAX);
         let Some(asked) = pause else { return };
         // The pause only grows if the channel does not request one itself.
         let factor = if asked.is_some() { 1 } else { 2 };
-        let usual =
-            last.map_or(CHANNEL_PAUSE, |(_, pause)| (pause * factor).min(CHANNEL_PAUSE_MAX));
-        self.0.insert(channel, (now + asked.unwrap_or(usual).min(CHANNEL_PAUSE_MAX), usual));
+        let usual = last.map_or(CHANNEL_PAUSE, |last| (last.usual * factor).min(CHANNEL_PAUSE_MAX));
+        let pause = asked.unwrap_or(usual).clamp(CHANNEL_PAUSE, CHANNEL_PAUSE_MAX);
+        self.0.insert(channel, Backoff { since: Instant::now(), pause, usual });
     }
 }
 
@@ -60,6 +75,40 @@ struct Sender {
     id: u64,
     /// The latest unbroken series of failed attempts, in monotonic time.
     failing: Mutex<Option<Range<Duration>>>,
+    /// The failed attempts at each message that still waits, by id.
+    attempts: Mutex<HashMap<String, Attempts>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Attempts {
+    failed: u32,
+    /// Whether one of them got no answer.
+    may_have_arrived: bool,
+}
+
+/// The messages that wait for one channel, oldest first.
+#[derive(Default)]
+struct Queue<'a> {
+    messages: Vec<(&'a String, &'a Arc<Intent>)>,
+    /// Whether the tenant's outbox is nearly full, and this channel has at least its share of it.
+    is_crowded: bool,
+}
+
+impl Queue<'_> {
+    /// The message to try next. Those of one rule stay in order, but one that the channel keeps
+    /// failing on does not hold up other rules.
+    fn next(&self, attempts: &HashMap<String, Attempts>) -> Option<(String, Arc<Intent>)> {
+        let failed = |id: &String| attempts.get(id).map_or(0, |attempts| attempts.failed);
+        let mut next = self.messages.first()?;
+        if !self.is_crowded && failed(next.0) > 0 {
+            let mut rules = HashSet::new();
+            let rule = |intent: &Intent| serde_json::from_str::<Message>(&intent.body).ok();
+            let oldest = (self.messages.iter())
+                .filter(|(_, intent)| rules.insert(rule(intent).map(|message| message.rule)));
+            next = oldest.min_by_key(|(id, _)| failed(id))?;
+        }
+        Some((next.0.clone(), next.1.clone()))
+    }
 }
 
 impl Sender {
@@ -75,7 +124,11 @@ impl Sender {
 }
 
 pub async fn run(app: Arc<App>, mut context: Context) {
-    let me = &Sender { id: app.ids.next() as u64, failing: Mutex::default() };
+    let me = &Sender {
+        id: app.ids.next() as u64,
+        failing: Mutex::default(),
+        attempts: Mutex::default(),
+    };
     let mut changes = app.router.agreed_changes();
     let (notifier, mut backoffs) = (OnceLock::new(), Backoffs::default());
     // Each channel has at most one message under way, and waits for no other channel.
@@ -83,18 +136,23 @@ pub async fn run(app: Arc<App>, mut context: Context) {
     loop {
         let state = changes.borrow_and_update().clone();
         let is_busy = !state.alerts.outbox().is_empty();
+        me.attempts.lock().retain(|id, _| state.alerts.outbox().contains_key(id));
         if is_busy
             && app.router.leads_metadata()
             && let Some(notifier) = notifier_of(&app, &notifier)
         {
-            for (id, intent) in oldest_of_each_channel(state.alerts.outbox()) {
-                let (tenant, name) = (intent.tenant.clone(), intent.channel.clone());
-                let document = state.documents.get(tenant.as_str(), CHANNELS, &name);
+            for ((tenant, name), queue) in queues(state.alerts.outbox()) {
+                let document = state.documents.get(tenant.as_str(), CHANNELS, name);
                 let version = document.map_or(0, |channel| channel.newest.version);
-                let (app, channel) = (&*app, (tenant.clone(), name.clone(), version));
-                if backoffs.is_due(&channel) && busy.insert((tenant, name)) {
+                let (app, channel) = (&*app, (tenant.clone(), name.to_owned(), version));
+                let (key, is_last) = ((tenant.clone(), name.to_owned()), queue.is_crowded);
+                if backoffs.is_due(&channel, is_last)
+                    && !busy.contains(&key)
+                    && let Some((id, intent)) = queue.next(&me.attempts.lock())
+                {
+                    busy.insert(key);
                     under_way.push(async move {
-                        (channel, send_one(app, notifier, me, &id, &intent).await)
+                        (channel, send_one(app, notifier, me, (&id, &intent), is_last).await)
                     });
                 }
             }
@@ -133,26 +191,34 @@ fn notifier_of<'a>(app: &App, made: &'a OnceLock<Notifier>) -> Option<&'a Notifi
     })
 }
 
-/// Selects the oldest message of each channel. So messages arrive in order.
-fn oldest_of_each_channel(outbox: &BTreeMap<String, Arc<Intent>>) -> Vec<(String, Arc<Intent>)> {
-    let mut next: BTreeMap<(&Tenant, &str), (&String, &Arc<Intent>)> = BTreeMap::new();
+/// Sorts the waiting messages by tenant and channel.
+fn queues(outbox: &BTreeMap<String, Arc<Intent>>) -> BTreeMap<(&Tenant, &str), Queue<'_>> {
+    let mut queues: BTreeMap<(&Tenant, &str), Queue<'_>> = BTreeMap::new();
     for (id, intent) in outbox {
-        let first = next.entry((&intent.tenant, intent.channel.as_str())).or_insert((id, intent));
-        if intent.at_ms < first.1.at_ms {
-            *first = (id, intent);
-        }
+        queues.entry((&intent.tenant, &intent.channel)).or_default().messages.push((id, intent));
     }
-    next.into_values().map(|(id, intent)| (id.clone(), intent.clone())).collect()
+    let mut totals: BTreeMap<&Tenant, (usize, usize)> = BTreeMap::new();
+    for ((tenant, _), queue) in &queues {
+        let (channels, messages) = totals.entry(tenant).or_default();
+        (*channels, *messages) = (*channels + 1, *messages + queue.messages.len());
+    }
+    for ((tenant, _), queue) in &mut queues {
+        let (channels, messages) = totals[tenant];
+        queue.messages.sort_by_key(|(_, intent)| intent.at_ms);
+        queue.is_crowded = messages >= CROWDED_FROM && queue.messages.len() * channels >= messages;
+    }
+    queues
 }
 
 /// Sends one message. Returns `None` if the message is finished with, or `Some` if it must be
-/// retried; the inner value is the pause before the retry, if a specific one is needed.
+/// retried; the inner value is the pause before the retry, if a specific one is needed. With
+/// `is_last`, a failure is final.
 async fn send_one(
     app: &App,
     notifier: &Notifier,
     me: &Sender,
-    id: &str,
-    intent: &Intent,
+    (id, intent): (&str, &Intent),
+    is_last: bool,
 ) -> Option<Option<Duration>> {
     let decide = |change: AlertsChange| app.router.decide(MetaCommand::Alerts(change));
     let take = |failed: Option<String>| {
@@ -170,23 +236,45 @@ async fn send_one(
         .outbox()
         .get(id)
         .and_then(|intent| intent.taken)
-        .is_some_and(|taken| taken.is_in_doubt);
+        .is_some_and(|taken| taken.is_in_doubt)
+        || me.attempts.lock().get(id).is_some_and(|attempts| attempts.may_have_arrived);
     // Take the time before sending, because a correction of the channel after this moment may fix a
     // failure.
     let asked_ms = app.now_ms();
-    let failure = match deliver(app, notifier, intent, is_in_doubt).await {
+    let renew = async {
+        loop {
+            tokio::time::sleep(RENEW_EVERY).await;
+            let _ = take(None).await;
+        }
+    };
+    let delivered = tokio::select! {
+        delivered = deliver(app, notifier, intent, is_in_doubt) => delivered,
+        never = renew => never,
+    };
+    let failure = match delivered {
         Ok(()) => None,
-        Err(DeliveryError::Retryable { after, why }) if !me.gives_up(app, intent) => {
+        Err(DeliveryError::Permanent(why)) => Some(why),
+        Err(error) if is_last => {
+            Some(format!("too many messages were waiting, and {}", error.why()))
+        }
+        Err(error) if !me.gives_up(app, intent) => {
+            let why = error.why();
             tracing::info!(
                 tenant = %intent.tenant,
                 channel = intent.channel,
                 why,
                 "cannot deliver an alert message; retrying"
             );
+            {
+                let mut all = me.attempts.lock();
+                let attempts = all.entry(id.to_owned()).or_default();
+                attempts.failed += 1;
+                attempts.may_have_arrived |= matches!(error, DeliveryError::Unanswered(_));
+            }
             // Records the error, which is shown with the incident. If this fails, the next attempt
             // records it.
-            let _ = take(Some(why)).await;
-            return Some(after);
+            let _ = take(Some(why.to_owned())).await;
+            return Some(error.pause());
         }
         Err(failure) => Some(failure.why().to_owned()),
     };
@@ -228,7 +316,36 @@ async fn deliver(
         now_ms: app.now_ms(),
         is_in_doubt,
     };
-    notifier
-        .deliver(channel.completed(app.config.alerts.default_mail()).outgoing(&message, about))
-        .await
+    let channel = channel.completed(app.config.alerts.default_mail(), &intent.tenant);
+    notifier.deliver(channel.outgoing(&message, about)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_channels_that_fill_a_nearly_full_outbox_are_crowded() {
+        let crowded = |waiting: &[(&str, &str, usize)]| {
+            let mut outbox = BTreeMap::new();
+            for (tenant, channel, count) in waiting {
+                let (tenant, channel) = (Tenant::new(tenant), (*channel).to_owned());
+                let (body, taken, failed) = ("{}".into(), None, None);
+                let intent = Arc::new(Intent { tenant, channel, body, at_ms: 0, taken, failed });
+                let first = outbox.len();
+                outbox.extend((first..first + count).map(|id| (id.to_string(), intent.clone())));
+            }
+            let crowded = queues(&outbox).into_iter().filter(|(_, queue)| queue.is_crowded);
+            Vec::from_iter(crowded.map(|((_, channel), _)| channel.to_owned()))
+        };
+        assert_eq!(crowded(&[("a", "dead", CROWDED_FROM), ("a", "pager", 9)]), ["dead"]);
+        assert!(crowded(&[("a", "dead", CROWDED_FROM - 1), ("b", "pager", 9)]).is_empty());
+    }
+
+    #[test]
+    fn a_channel_that_asks_for_no_pause_gets_the_shortest() {
+        let (mut backoffs, channel) = (Backoffs::default(), (Tenant::default(), "a".to_owned(), 1));
+        backoffs.note(channel.clone(), Some(Some(Duration::ZERO)));
+        assert_eq!(backoffs.0[&channel].pause, CHANNEL_PAUSE);
+    }
 }

@@ -90,3 +90,43 @@ async fn a_channel_that_hangs_holds_up_no_other() {
     let waiting = agreed.state().alerts.outbox().values().find(|of| of.channel == "silent");
     assert_eq!(waiting.expect("it is not delivered").failed, None, "it has not timed out yet");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_a_channel_fails_on_holds_up_no_other_rule() {
+    let node = node().await;
+    let receiver = receiver_of(&node).await;
+    let next = async |status| receiver.next(status).await["groupLabels"]["alertname"].clone();
+    for name in ["first", "second"] {
+        save(&node, name, json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+        until(&node, name, "firing").await;
+    }
+    assert_eq!([next(500).await, next(200).await, next(200).await], ["first", "second", "first"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_got_no_answer_is_marked_when_it_is_repeated() {
+    let node = node().await;
+    let receiver = receiver_of(&node).await;
+    save(&node, "disk", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+    assert_eq!(receiver.next(503).await["tallymesh"]["repeated"], false);
+    let (stream, _) = in_time("a message", receiver.0.accept()).await.expect("a connection");
+    stream.readable().await.expect("it arrives");
+    drop(stream);
+    assert_eq!(receiver.next(200).await["tallymesh"]["repeated"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recipient_who_was_put_off_gets_the_mail_later_and_the_others_only_once() {
+    let (node, receiver) = (node().await, Receiver::new().await);
+    let server = format!("smtp://{}", receiver.0.local_addr().expect("bound"));
+    let to = ["lead@a.example", "late@a.example", "gone@a.example"];
+    let channel = |from| json!({"kind": "email", "server": server, "from": from, "to": to});
+    assert!(node.put_json("/v1/channels/ops", &channel("a@a.example")).await.is_ok());
+    save(&node, "disk", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+    assert!(receiver.next_mail_but_for("late@").await.contains("DATA"));
+    // A change of the channel ends the pause.
+    assert!(node.put_json("/v1/channels/ops", &channel("b@a.example")).await.is_ok());
+    let second = receiver.next_mail().await;
+    assert!(second.contains("RCPT TO:<late@") && second.contains("DATA"), "{second}");
+    assert!(!second.contains("RCPT TO:<lead@"), "{second}");
+}

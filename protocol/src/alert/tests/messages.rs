@@ -28,6 +28,33 @@ fn the_next_group_is_reported_after_the_first_was_silenced() {
 }
 
 #[test]
+fn long_values_of_groups_leave_the_state_and_its_messages_small_enough_to_store() {
+    const BYTES_MAX: usize = 64 << 10;
+    let rule = rule(json!({}));
+    for filler in ["x", "\"", "\u{1}", "\n"] {
+        let mut standing = Standing::new("t/r");
+        for hour in 0..25 {
+            let at_ms = hour * HOUR_MS;
+            standing.close(at_ms);
+            for n in 0..40 {
+                let group = source(format!("{n}{}", filler.repeat(1_000)));
+                standing.begins(&group, at_ms, Finding::default());
+            }
+            let (kind, incident) = standing.tell(&rule, at_ms, |_| false).pop().expect("told");
+            let message = Message::new(kind, ("t", "r"), &rule, |of| rule.says(of), incident, 0);
+            assert_eq!((kind, message.incident.group_count()), (Kind::Begun, 40));
+            assert!(serde_json::to_string(&message).expect("JSON").len() <= BYTES_MAX);
+            assert!(message.title().len() < 300 && !message.title().contains(char::is_control));
+            standing.forget_the_oldest();
+            let stored = standing.written(BYTES_MAX).expect("JSON");
+            assert!(stored.len() <= BYTES_MAX, "{filler:?} after {hour} incidents");
+            standing = serde_json::from_str(&stored).expect("own JSON");
+        }
+        assert_eq!(standing.past[0].from_ms, 23 * HOUR_MS, "the newest are kept");
+    }
+}
+
+#[test]
 fn groups_that_are_not_stored_keep_an_incident_open_until_they_recover() {
     let more = json!({"query": {"metric": "error", "group_by": "source"}});
     let (rule, terms) = (rule(more.clone()), terms(more));

@@ -63,10 +63,12 @@ impl RulesFile {
                     if let Some(variable) =
                         value.as_str().and_then(|text| text.strip_prefix(ENVIRONMENT))
                     {
-                        let found = environment(variable).ok_or_else(|| {
+                        // A secret that a CI job lacks arrives as an empty variable.
+                        let found = environment(variable).filter(|text| !text.is_empty());
+                        let found = found.ok_or_else(|| {
                             format!(
                                 "`{field}` of {name} is read from the environment variable \
-                                 {variable}, which is not set"
+                                 {variable}, which is not set, or empty"
                             )
                         })?;
                         *value = Value::String(found);

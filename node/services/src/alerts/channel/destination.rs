@@ -31,14 +31,21 @@ pub(super) const HOW_TO_ALLOW: &str = "an address in a private network, which \
 pub enum DeliveryError {
     /// Worth another attempt, after the time that the channel requested, if any.
     Retryable { why: String, after: Option<Duration> },
+    /// Worth another attempt, although the message may have arrived.
+    Unanswered(String),
     /// A retry would be refused as well.
     Permanent(String),
 }
 
 impl DeliveryError {
+    /// The pause that the channel has asked for.
+    pub fn pause(&self) -> Option<Duration> {
+        if let Self::Retryable { after, .. } = self { *after } else { None }
+    }
+
     pub fn why(&self) -> &str {
         match self {
-            Self::Retryable { why, .. } | Self::Permanent(why) => why,
+            Self::Retryable { why, .. } | Self::Unanswered(why) | Self::Permanent(why) => why,
         }
     }
 }

@@ -3,17 +3,20 @@
 
 mod email;
 
+use std::collections::HashMap;
 use std::error::Error as _;
 use std::time::Duration;
 
+use lettre::Address;
 use lettre::transport::smtp::Error;
 use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
 use lettre::transport::smtp::client::{AsyncSmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::ClientId;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 
 use super::cut;
-use crate::config::Secret;
 use crate::config::mail::{Server, mailbox};
 use crate::limits::{CHANNEL_ANSWER_BYTES_MAX, CHANNEL_TIMEOUT};
 
@@ -24,17 +27,54 @@ pub use email::Email;
 const DIAL_MAX: Duration = Duration::from_secs(4);
 /// How long to wait for the server to close the session.
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
+/// How long the server may take to accept the text. Many scan it first, and deliver it even if the
+/// sender has stopped waiting.
+const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long, and how often, recipients who were put off are tried again once others have the mail.
+/// That outlasts greylisting, while later messages of the rule wait.
+const PUT_OFF_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+const PUT_OFF_PAUSE: Duration = Duration::from_secs(20);
 
 const HOW_TO_TRUST: &str = "for certificates of your own, add their CA to the node's system, or \
                             to the file that SSL_CERT_FILE names in its environment";
-/// Sends an e-mail over SMTP.
+
+/// The mails that only some of their recipients have, by id: since when, and who.
+#[derive(Default)]
+pub struct Served(Mutex<HashMap<String, (Instant, Vec<Address>)>>);
+
+impl Served {
+    fn of(&self, email: &Email) -> Vec<Address> {
+        self.0.lock().get(&email.id).map(|(_, who)| who.clone()).unwrap_or_default()
+    }
+
+    /// Adds recipients who have a mail, and returns whether the others are still worth waiting for.
+    fn add(&self, email: &Email, who: Vec<Address>) -> bool {
+        let mut all = self.0.lock();
+        all.retain(|_, (since, _)| since.elapsed() < 2 * PUT_OFF_TIME_MAX);
+        let (since, known) = all.entry(email.id.clone()).or_insert((Instant::now(), Vec::new()));
+        known.extend(who);
+        since.elapsed() < PUT_OFF_TIME_MAX
+    }
+}
+
+/// What the server has said about the recipients.
+#[derive(Default)]
+struct Recipients {
+    accepted: Vec<Address>,
+    /// Addresses with the server's reasons.
+    refused: Vec<String>,
+    /// Whether any refusal is temporary.
+    are_put_off: bool,
+}
+
+/// Sends an e-mail over SMTP, to the recipients who are not `served` yet.
 ///
 /// # Errors
 /// Why the mail was not delivered, or not to every recipient. The error contains no secrets.
 pub async fn deliver(
     email: &Email,
     may_be_private: bool,
-    own_server: &Secret,
+    served: &Served,
 ) -> Result<(), DeliveryError> {
     if email.server.0.is_empty() || email.from.is_empty() {
         // The node that saved the channel had these settings, and the next one to send may, too.
@@ -43,45 +83,56 @@ pub async fn deliver(
         return Err(DeliveryError::Retryable { why: why.to_owned(), after: None });
     }
     let server = Server::parse(&email.server.0).map_err(DeliveryError::Permanent)?;
-    // The cluster's own mail server was chosen by the operators, so it may have a private address.
-    let may_be_private = may_be_private || email.server == *own_server;
-    let submitted =
-        tokio::time::timeout(CHANNEL_TIMEOUT, submit(email, &server, may_be_private)).await;
-    let Ok(submitted) = submitted else {
-        let (Server { host, port, .. }, seconds) = (&server, CHANNEL_TIMEOUT.as_secs());
+    let from = mailbox(&email.from).map_err(DeliveryError::Permanent)?;
+    let to = email.to.iter().map(|to| mailbox(to)).collect::<Result<Vec<_>, _>>();
+    let to = to.map_err(DeliveryError::Permanent)?;
+    let written = email.written(&from, &to).map_err(DeliveryError::Permanent)?;
+    let (Server { host, port, .. }, earlier) = (&server, served.of(email));
+    let to = Vec::from_iter(to.into_iter().map(|to| to.email).filter(|to| !earlier.contains(to)));
+
+    let announced = timeout(CHANNEL_TIMEOUT, announce(&server, &from.email, to, may_be_private));
+    let Ok(announced) = announced.await else {
         let why = format!(
-            "{host} did not accept the mail within {seconds} s: is port {port} right (587 and 465 \
-             are usual), and open from here?"
+            "{host} did not accept the mail within {} s: is port {port} right (587 and 465 are \
+             usual), and open from here?",
+            CHANNEL_TIMEOUT.as_secs()
         );
         return Err(DeliveryError::Retryable { why, after: None });
     };
-    let (mut connection, refused) = submitted?;
+    let (mut connection, Recipients { accepted, refused, are_put_off }) = announced?;
+    if !accepted.is_empty() {
+        submit(&mut connection, host, &written).await?;
+    }
     // The server has accepted the mail, even if closing the session fails.
-    drop(tokio::time::timeout(GOODBYE_MAX, connection.quit()).await);
+    drop(timeout(GOODBYE_MAX, connection.quit()).await);
     if refused.is_empty() {
         return Ok(());
     }
-    Err(DeliveryError::Permanent(format!(
-        "not all recipients were accepted; {} was refused",
-        refused.join(", and ")
-    )))
+    let refused = refused.join(", and ");
+    Err(if accepted.is_empty() && earlier.is_empty() {
+        let why = format!("{host} does not accept mail for {refused}");
+        match are_put_off {
+            true => DeliveryError::Retryable { why, after: None },
+            false => DeliveryError::Permanent(why),
+        }
+    } else {
+        let why = format!("not all recipients were accepted; {refused} was refused");
+        match are_put_off && served.add(email, accepted) {
+            true => DeliveryError::Retryable { why, after: Some(PUT_OFF_PAUSE) },
+            false => DeliveryError::Permanent(why),
+        }
+    })
 }
 
-/// Submits the mail to the server. Also returns recipients that the server refused.
-async fn submit(
-    email: &Email,
+/// Logs in, and names the sender and the recipients. A refused recipient does not prevent delivery
+/// to the others.
+async fn announce(
     server: &Server,
+    from: &Address,
+    to: Vec<Address>,
     may_be_private: bool,
-) -> Result<(AsyncSmtpConnection, Vec<String>), DeliveryError> {
-    let from = mailbox(&email.from).map_err(DeliveryError::Permanent)?;
-    let to = email
-        .to
-        .iter()
-        .map(|to| mailbox(to))
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(DeliveryError::Permanent)?;
-    let written = email.written(&from, &to).map_err(DeliveryError::Permanent)?;
-    let mut connection = connect(server, from.email.domain(), may_be_private).await?;
+) -> Result<(AsyncSmtpConnection, Recipients), DeliveryError> {
+    let mut connection = connect(server, from.domain(), may_be_private).await?;
     let host = &server.host;
     if let Some((user, password)) = &server.login {
         let login = Credentials::new(user.clone(), password.clone());
@@ -90,28 +141,36 @@ async fn submit(
         );
         connection.auth(DEFAULT_MECHANISMS, &login).await.map_err(|e| undelivered(&what, &e))?;
     }
-    let sender = Mail::new(Some(from.email.clone()), Vec::new());
-    connection.command(sender).await.map_err(|e| {
-        undelivered(&format!("{host} does not accept mail from {}", from.email), &e)
-    })?;
-    let (mut refused, mut last) = (Vec::new(), None);
-    for mailbox in &to {
-        if let Err(error) = connection.command(Rcpt::new(mailbox.email.clone(), Vec::new())).await {
-            refused.push(format!("{} ({})", mailbox.email, said(&error)));
-            last = Some(error);
+    let named = connection.command(Mail::new(Some(from.clone()), Vec::new())).await;
+    named.map_err(|e| undelivered(&format!("{host} does not accept mail from {from}"), &e))?;
+    let mut recipients = Recipients::default();
+    for address in to {
+        match connection.command(Rcpt::new(address.clone(), Vec::new())).await {
+            Ok(_) => recipients.accepted.push(address),
+            Err(error) => {
+                recipients.refused.push(format!("{address} ({})", said(&error)));
+                recipients.are_put_off |= is_temporary(&error);
+            }
         }
     }
-    // A refused recipient does not prevent delivery to the others.
-    if let Some(error) = last.filter(|_| refused.len() == to.len()) {
-        return Err(undelivered(
-            &format!("{host} does not accept mail for {}", email.to.join(", ")),
-            &error,
-        ));
-    }
-    let not_taken = |error: Error| undelivered(&format!("{host} did not accept the mail"), &error);
-    connection.command(Data).await.map_err(not_taken)?;
-    connection.message(&written).await.map_err(not_taken)?;
-    Ok((connection, refused))
+    Ok((connection, recipients))
+}
+
+/// Hands over the text of the mail.
+async fn submit(
+    connection: &mut AsyncSmtpConnection,
+    host: &str,
+    written: &[u8],
+) -> Result<(), DeliveryError> {
+    let handed = async {
+        connection.command(Data).await?;
+        connection.message(written).await
+    };
+    let answer = timeout(SCAN_TIME_MAX, handed).await.map_err(|_| {
+        let seconds = SCAN_TIME_MAX.as_secs();
+        DeliveryError::Unanswered(format!("{host} did not confirm the mail within {seconds} s"))
+    })?;
+    answer.map(drop).map_err(|e| undelivered(&format!("{host} did not accept the mail"), &e))
 }
 
 /// Connects with TLS, or without it in a private network.
@@ -176,11 +235,15 @@ fn trusted(what: String, error: &Error) -> String {
 
 fn undelivered(what: &str, error: &Error) -> DeliveryError {
     let why = format!("{what}: {}", said(error));
-    if error.is_permanent() || error.is_client() {
-        DeliveryError::Permanent(why)
-    } else {
+    if is_temporary(error) {
         DeliveryError::Retryable { why, after: None }
+    } else {
+        DeliveryError::Permanent(why)
     }
+}
+
+fn is_temporary(error: &Error) -> bool {
+    !error.is_permanent() && !error.is_client()
 }
 
 /// Returns the server's reply as text, or the error message if there was no reply.

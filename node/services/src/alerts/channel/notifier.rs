@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use reqwest::redirect::Policy;
 use reqwest::{StatusCode, Url};
 
@@ -18,11 +19,15 @@ use super::{Outgoing, mail};
 use crate::config::{Alerts, Secret};
 use crate::limits::{CHANNEL_ANSWER_BYTES_MAX, CHANNEL_TIMEOUT};
 
+/// Shorter parts of an address are not looked for in answers, in bytes.
+const SECRET_BYTES_MIN: usize = 4;
+
 pub struct Notifier {
     client: reqwest::Client,
     may_be_private: bool,
     /// The cluster's mail server; empty if there is none.
     mail_server: Secret,
+    served: mail::Served,
 }
 
 /// Resolves names to public addresses only.
@@ -63,6 +68,7 @@ impl Notifier {
             client: builder.build().map_err(|e| e.to_string())?,
             may_be_private,
             mail_server: Secret::default(),
+            served: mail::Served::default(),
         })
     }
 
@@ -82,7 +88,9 @@ impl Notifier {
         let outgoing = match outgoing {
             Outgoing::Request(request) => request,
             Outgoing::Email(email) => {
-                return mail::deliver(&email, self.may_be_private, &self.mail_server).await;
+                // The operators chose the cluster's own server, so it may have a private address.
+                let may_be_private = self.may_be_private || email.is_sent_by(&self.mail_server);
+                return mail::deliver(&email, may_be_private, &self.served).await;
             }
         };
         let url = Url::parse(&outgoing.url)
@@ -96,8 +104,11 @@ impl Notifier {
         {
             return Err(DeliveryError::Permanent(format!("{address} is {HOW_TO_ALLOW}")));
         }
-        let mut request =
-            self.client.post(url).header("content-type", "application/json").body(outgoing.body);
+        let mut request = self
+            .client
+            .post(url.clone())
+            .header("content-type", "application/json")
+            .body(outgoing.body);
         for (name, value) in outgoing.headers {
             request = request.header(name, value);
         }
@@ -112,31 +123,26 @@ impl Notifier {
             }
             if why.contains(HOW_TO_ALLOW) {
                 DeliveryError::Permanent(why)
-            } else {
+            } else if error.is_connect() {
                 DeliveryError::Retryable { why, after: None }
+            } else {
+                DeliveryError::Unanswered(why)
             }
         })?;
         let status = answer.status();
         if status.is_success() {
             return Ok(());
         }
-        let after = answer
-            .headers()
-            .get("retry-after")
-            .and_then(|value| value.to_str().ok()?.parse().ok())
-            .map(Duration::from_secs);
+        let after = retry_after(answer.headers());
         let mut said = Vec::new();
-        while let Ok(Some(chunk)) = answer.chunk().await {
+        // A redirect names another address, which may be just as secret.
+        while !status.is_redirection()
+            && said.len() < CHANNEL_ANSWER_BYTES_MAX
+            && let Ok(Some(chunk)) = answer.chunk().await
+        {
             said.extend_from_slice(&chunk);
-            if said.len() >= CHANNEL_ANSWER_BYTES_MAX {
-                said.truncate(CHANNEL_ANSWER_BYTES_MAX);
-                break;
-            }
         }
-        let said: String = String::from_utf8_lossy(&said)
-            .chars()
-            .map(|c| if c.is_control() { ' ' } else { c })
-            .collect();
+        let said = without_secrets(&said, &url);
         let why = if said.trim().is_empty() {
             format!("it answered {status}")
         } else {
@@ -151,6 +157,31 @@ impl Notifier {
             DeliveryError::Permanent(why)
         })
     }
+}
+
+/// The pause that a channel asks for, in seconds or as a date on its own clock.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| headers.get(name)?.to_str().ok();
+    let date = |name| jiff::fmt::rfc2822::parse(text(name)?).ok();
+    match text(RETRY_AFTER)?.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => date(RETRY_AFTER)?.duration_since(&date(DATE)?).try_into().ok(),
+    }
+}
+
+/// The beginning of a channel's answer as one line. Error pages often repeat the address that was
+/// asked for, so whatever follows or precedes the host in `url` is left out.
+fn without_secrets(answer: &[u8], url: &Url) -> String {
+    let is_cut = answer.len() >= CHANNEL_ANSWER_BYTES_MAX;
+    let said = String::from_utf8_lossy(&answer[..answer.len().min(CHANNEL_ANSWER_BYTES_MAX)]);
+    // Half a secret would not be recognised.
+    let said = said.trim_end_matches(|c: char| is_cut && c.is_ascii_alphanumeric());
+    let query = url.query().unwrap_or_default();
+    let parts = [url.path(), query, url.username(), url.password().unwrap_or_default()];
+    // Single words are found even if the page has escaped what is between them.
+    let words = parts.iter().flat_map(|part| part.split(|c: char| !c.is_ascii_alphanumeric()));
+    let secrets = parts.into_iter().chain(words).filter(|text| text.len() >= SECRET_BYTES_MIN);
+    secrets.fold(said.replace(char::is_control, " "), |said, secret| said.replace(secret, "…"))
 }
 
 #[cfg(test)]
@@ -179,6 +210,28 @@ mod tests {
             assert!(!of(private), "{private}");
         }
         assert!(of("9.9.9.9") && of("2620:fe::fe"));
+    }
+
+    #[test]
+    fn answers_do_not_repeat_the_secrets_of_the_address() {
+        let url = Url::parse("https://me:passw0rd@a.example/in/T0KEN123?key=K3Y456").expect("URL");
+        let said = |answer: &str| without_secrets(answer.as_bytes(), &url);
+        assert_eq!(said("Cannot POST /in/T0KEN123?key=K3Y456\n"), "Cannot POST …?… ");
+        assert_eq!(said("&#47;in&#47;T0KEN123 me:passw0rd"), "&#47;in&#47;… me:…");
+        assert_eq!(said("invalid_token"), "invalid_token");
+        let cut = said(&format!("{} T0KEN123", ".".repeat(CHANNEL_ANSWER_BYTES_MAX - 7)));
+        assert!(cut.ends_with(". "), "{cut}");
+    }
+
+    #[test]
+    fn a_pause_is_asked_for_in_seconds_or_by_date() {
+        let asked = |after: &str| {
+            let fields = [(RETRY_AFTER, after), (DATE, "Sun, 10 Jan 2027 12:00:00 GMT")];
+            let fields = fields.map(|(name, text)| (name, text.parse().expect("a header")));
+            retry_after(&HeaderMap::from_iter(fields)).map(|pause| pause.as_secs())
+        };
+        assert_eq!([asked("7"), asked("Sun, 10 Jan 2027 12:02:00 GMT")], [Some(7), Some(120)]);
+        assert_eq!([asked("soon"), asked("Sun, 10 Jan 2027 11:00:00 GMT")], [None, None]);
     }
 
     #[tokio::test]

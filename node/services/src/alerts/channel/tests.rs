@@ -97,12 +97,9 @@ fn webhooks_receive_signed_messages_in_alertmanager_format() {
 fn slack_messages_mention_duplicates_and_escape_names() {
     let channel = Channel::Slack { url: Secret("https://hooks.slack.com/x".to_owned()) };
     let body = body(&channel, Kind::Begun, About { is_in_doubt: true, ..ABOUT });
-    let (title, text) = (
-        body["text"].as_str().expect("text"),
-        body["blocks"][1]["text"]["text"].as_str().expect("text"),
-    );
+    let (title, text) = (body["text"].as_str().expect("text"), body["blocks"].to_string());
     assert!(
-        title.contains("errors: country = DE: error is 7, and 1 more (repeated after a failover)"),
+        title.contains("errors: country = DE: error is 7, and 1 more (may be a repeat)"),
         "{title}"
     );
     assert!(
@@ -111,6 +108,30 @@ fn slack_messages_mention_duplicates_and_escape_names() {
             && text.contains("<https://wiki.example/a|What to do>"),
         "{text}"
     );
+}
+
+#[test]
+fn slack_messages_keep_their_links_and_mention_nobody_whatever_the_groups_are() {
+    let says = vec![format!("@channel ada@a.example {}", "x".repeat(400)); 10];
+    let body = slack::body(&Message { says, ..message(Kind::Begun) }, ABOUT);
+    let sections = &body["blocks"].as_array().expect("blocks")[1..];
+    assert!(sections.iter().all(|section| section["text"]["verbatim"] == true));
+    assert!(json!(sections).to_string().contains("<https://wiki.example/a|What to do>"));
+    let text = body["text"].as_str().expect("text");
+    assert!(text.contains("• @\u{200b}channel ada@a.example") && !text.contains("@channel"));
+}
+
+#[test]
+fn dimensions_named_like_common_labels_stay_apart_in_webhooks() {
+    let mut message = message(Kind::Begun);
+    for (affected, value) in message.incident.groups.iter_mut().zip(["fatal", "minor"]) {
+        affected.group = [("severity".to_owned(), Some(value.to_owned()))].into();
+    }
+    let body = webhook::request("", "", &message, ABOUT).body;
+    let alerts = &serde_json::from_slice::<Value>(&body).expect("JSON")["alerts"];
+    let labels = &alerts[0]["labels"];
+    assert_eq!([&labels["severity"], &labels["exported_severity"]], ["critical", "fatal"]);
+    assert_ne!(alerts[0]["fingerprint"], alerts[1]["fingerprint"]);
 }
 
 #[test]
@@ -148,11 +169,17 @@ fn omitted_secrets_are_kept_and_secrets_are_never_printed() {
         let saved = read(json!({"kind": "pagerduty", "url": url})).with_secrets_of(Some(&pager));
         assert_eq!(saved.check().is_ok(), is_kept, "{url}");
     }
+    assert_eq!(read(json!({"kind": "pagerduty"})).with_secrets_of(Some(&pager)), pager);
+    let host =
+        |before| read(json!({"kind": "pagerduty", "key": "n"})).with_secrets_of(before).host();
     assert_eq!(
-        read(json!({"kind": "pagerduty"})).with_secrets_of(Some(&pager)).check(),
-        Ok(()),
-        "PagerDuty's own"
+        [host(Some(&pager)), host(None)],
+        ["events.eu.pagerduty.com", "events.pagerduty.com"]
     );
+    let mail = read(json!({"kind": "email", "server": "smtp://m", "from": "a@m", "to": "b@m"}));
+    let host = |wanted| read(wanted).with_secrets_of(Some(&mail)).host();
+    assert_eq!(host(json!({"kind": "email", "from": "c@m", "to": "b@m"})), "m");
+    assert_eq!(host(json!({"kind": "email", "to": "b@m"})), "", "the cluster's server");
     for bad in [
         json!({"kind": "slack"}),
         json!({"kind": "webhook", "url": "file:///etc/passwd"}),
@@ -210,10 +237,35 @@ fn mail_without_its_own_server_uses_that_of_the_cluster() {
         "{refused:?}"
     );
     let own = DefaultMail { server: "smtp://10.0.0.9", from: "own@a.example" };
-    let channel = channel.completed(own);
+    let channel = channel.completed(own, &Tenant::default());
     assert_eq!((channel.check(), channel.host().as_str()), (Ok(()), "10.0.0.9"));
     let Outgoing::Email(email) = channel.outgoing(&message(Kind::Begun), ABOUT) else {
         panic!("no mail")
     };
     assert!(format!("{email:?}").contains("own@a.example"));
+}
+
+#[test]
+fn only_operators_choose_the_sender_for_the_mail_server_of_the_cluster() {
+    let own = DefaultMail { server: "smtp://10.0.0.9", from: "own@a.example" };
+    let sender = |server: &str, tenant: Tenant| {
+        let (server, from) = (Secret(server.to_owned()), "billing@a.example".to_owned());
+        match (Channel::Email { server, from, to: Vec::new() }).completed(own, &tenant) {
+            Channel::Email { from, .. } => from,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(sender("", Tenant::new("acme")), "own@a.example");
+    assert_eq!(sender("", Tenant::default()), "billing@a.example");
+    assert_eq!(sender("smtp://acme.example", Tenant::new("acme")), "billing@a.example");
+}
+
+#[test]
+fn many_recipients_fit_the_lines_of_a_mail() {
+    let email = Email::new((&Secret::default(), "", &[]), &message(Kind::Begun), ABOUT);
+    let to = (0..50).map(|n| format!("Zoë {n} <on-call-{n}@operations.a.example>").parse());
+    let to = to.collect::<Result<Vec<_>, _>>().expect("addresses");
+    let text = String::from_utf8(email.written(&to[0], &to).expect("a mail")).expect("UTF-8");
+    assert!(text.is_ascii() && text.lines().all(|line| line.len() < 200), "{text}");
+    assert_eq!(text.matches("@operations.a.example>,\r\n ").count(), 49, "{text}");
 }

@@ -53,12 +53,17 @@ fn body(message: &Message, about: About<'_>) -> Value {
         texts.into_iter().filter(|(_, text)| !text.is_empty()).collect();
     let page = about.page(message);
     let alert = |(at, affected): (usize, &Affected)| {
-        let mut labels: BTreeMap<&str, &str> = affected
+        // A dimension that has the name of a common label is renamed, as Prometheus does it.
+        let label = |name: &String| match common.contains_key(name.as_str()) {
+            true => format!("exported_{name}"),
+            false => name.clone(),
+        };
+        let mut labels: BTreeMap<String, &str> = affected
             .group
             .iter()
-            .map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()))
+            .map(|(name, value)| (label(name), value.as_deref().unwrap_or_default()))
             .collect();
-        labels.extend(common.iter().map(|(name, value)| (*name, *value)));
+        labels.extend(common.iter().map(|(name, value)| ((*name).to_owned(), *value)));
         let mut annotations = annotations.clone();
         annotations.extend(
             message.says.get(at).map(|says| ("summary", format!("{}: {says}", message.rule))),

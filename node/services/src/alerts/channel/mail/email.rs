@@ -3,8 +3,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use lettre::message::header::{HeaderName, HeaderValue};
-use lettre::message::{Mailbox, MultiPart};
+use lettre::message::header::{HeaderName, HeaderValue, Headers, To};
+use lettre::message::{Mailbox, Mailboxes, MultiPart};
 use tallymesh_protocol::alert::{Kind, Message};
 use tallymesh_protocol::hash::key_hash;
 use tallymesh_protocol::time::rfc3339;
@@ -21,7 +21,7 @@ pub struct Email {
     text: String,
     html: String,
     /// Message id. It stays the same if the mail is resent, so that duplicates are recognized.
-    id: String,
+    pub(super) id: String,
     /// Id of the first mail about the incident; `None` if this is the first mail.
     first: Option<String>,
     at_ms: i64,
@@ -34,6 +34,19 @@ fn line(text: &str) -> String {
 
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
+
+/// The header `To`, with a line for each recipient. `lettre` would write one line, and servers
+/// refuse those over 1,000 bytes.
+fn recipients(to: &[Mailbox]) -> HeaderValue {
+    let encoded = |mailbox: &Mailbox| {
+        let mut alone = Headers::new();
+        alone.set(To::from(Mailboxes::from(mailbox.clone())));
+        alone.to_string().trim_start_matches("To:").trim().to_owned()
+    };
+    let plain = Mailboxes::from_iter(to.iter().cloned()).to_string();
+    let folded = Vec::from_iter(to.iter().map(encoded)).join(",\r\n ");
+    HeaderValue::dangerous_new_pre_encoded(HeaderName::new_from_ascii_str("To"), plain, folded)
 }
 
 impl Email {
@@ -106,6 +119,10 @@ impl Email {
         }
     }
 
+    pub fn is_sent_by(&self, server: &Secret) -> bool {
+        self.server == *server
+    }
+
     /// Encodes the mail for SMTP.
     ///
     /// # Errors
@@ -126,9 +143,7 @@ impl Email {
         if let Some(first) = &self.first {
             mail = mail.references(name(first)).in_reply_to(name(first));
         }
-        for mailbox in to {
-            mail = mail.to(mailbox.clone());
-        }
+        mail = mail.raw_header(recipients(to));
         let both = MultiPart::alternative_plain_html(self.text.clone(), self.html.clone());
         mail.multipart(both).map(|mail| mail.formatted()).map_err(|e| e.to_string())
     }
