@@ -241,6 +241,9 @@ pub struct Compared {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covers: Option<Box<Covered>>,
+    /// Whether the step exists and was read. Only formulas need this, so it is not sent.
+    #[serde(skip)]
+    pub is_read: bool,
 }
 
 /// The rows of an answer. They are cheap to clone, because an answer may be cached and used many

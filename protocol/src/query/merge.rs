@@ -4,7 +4,7 @@
 mod rows;
 mod running;
 
-pub use rows::{EarlierStep, Layout, PagePosition, lay_out, value_of};
+pub use rows::{EarlierStep, Layout, PagePosition, lay_out, rest_name, value_of};
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;

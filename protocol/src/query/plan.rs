@@ -8,12 +8,13 @@
 //! reports such a move.
 
 mod earlier;
+mod running;
 mod steps;
 
 use std::sync::LazyLock;
 
 pub use earlier::plan_earlier;
-use jiff::Timestamp;
+pub use running::Reading;
 pub(crate) use steps::starts as step_starts;
 
 use super::request::{ScanPlan, Slice, Step, StepWidth, TimeRange, Zone};
@@ -46,42 +47,17 @@ pub struct QueryPlan {
 }
 
 impl QueryPlan {
-    /// Removes the first steps.
-    pub(crate) fn without(mut self, steps: u32) -> Self {
-        self.starts.drain(..self.starts.len().min(steps as usize));
-        self.scan.slices.retain(|slice| slice.bucket >= steps);
-        self.scan.slices.iter_mut().for_each(|slice| slice.bucket -= steps);
-        self.scan.buckets = self.scan.buckets.saturating_sub(steps);
-        let first = self.scan.slices.first().map(|slice| slice.from_ms);
-        self.range.from_ms = first
-            .or(self.starts.first().copied())
-            .map_or(self.range.to_ms, |from_ms| from_ms.min(self.range.to_ms));
-        self
-    }
-}
-
-/// Plans the extra steps before the first one that a moving average needs. `None` if their windows
-/// have already been deleted.
-pub fn plan_lead(
-    current: &QueryPlan,
-    steps: u16,
-    zone: &Zone,
-    retention: Retention,
-    now_ms: i64,
-) -> Option<QueryPlan> {
-    let (width, first_ms, steps) = (current.step?, *current.starts.first()?, i64::from(steps));
-    let from_ms = match width.unit() {
-        Some(unit) => {
-            let first = zone.rules.to_datetime(Timestamp::from_millisecond(first_ms).ok()?).date();
-            zone.start_of(unit.after(first, -steps).ok()?).ok()?
+    /// The range that is read for each step. `None` if nothing is read.
+    pub(crate) fn covered(&self) -> Vec<Option<TimeRange>> {
+        let mut steps = vec![None; self.scan.buckets as usize];
+        for slice in &self.scan.slices {
+            if let Some(step) = steps.get_mut(slice.bucket as usize) {
+                let from_ms = step.map_or(slice.from_ms, |step: TimeRange| step.from_ms);
+                *step = Some(TimeRange { from_ms, to_ms: slice.to_ms });
+            }
         }
-        None => first_ms.checked_sub(steps * width.ms())?,
-    };
-    let range = TimeRange { from_ms, to_ms: current.range.to_ms };
-    let whole = plan(range, Step::Every(width), zone, retention, now_ms).ok()?;
-    let is_longer =
-        whole.starts.len() > current.starts.len() && whole.starts.ends_with(&current.starts);
-    Some(whole).filter(|whole| is_longer && whole.kept_since_ms.is_none())
+        steps
+    }
 }
 
 /// Plans a query.

@@ -17,7 +17,7 @@ use super::GroupKey;
 use super::answer::Answer;
 use super::gap::{self, Gap};
 use super::merge::{PagePosition, value_of};
-use super::plan::{QueryPlan, plan, plan_earlier, plan_lead};
+use super::plan::{QueryPlan, Reading, plan, plan_earlier};
 use super::request::{
     Aggregate, MetricQuery, MetricSelector, Order, Running, ScanPlan, ShardQuery, Slice, Step,
     StepWidth, TimeRange,
@@ -32,8 +32,8 @@ pub use resolve::{NoEvents, Resolved, likely_typo, metric_for};
 pub struct QueryRange {
     pub plan: QueryPlan,
     pub shard_query: Arc<ShardQuery>,
-    /// Number of steps before those of the plan, which are only read for moving averages.
-    lead: u32,
+    /// See [`Reading::steps`].
+    steps: Arc<[Option<u32>]>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -54,7 +54,7 @@ pub struct PreparedQuery {
 
 impl QueryRange {
     fn of(
-        plan: QueryPlan,
+        (Reading { scan, steps }, plan): (Reading, QueryPlan),
         query: &MetricQuery,
         resolved: &Resolved,
         tenant: &str,
@@ -65,7 +65,7 @@ impl QueryRange {
             metric: resolved.selector.clone(),
             group_by: resolved.group_by.clone(),
             filters: resolved.filters.clone(),
-            plan: plan.scan.clone(),
+            plan: scan,
             wants: Aggregate::wants(&query.aggregates),
             cells_max: if matches!(resolved.selector, MetricSelector::Events(_)) {
                 EVENTS_CELLS_MAX
@@ -75,7 +75,7 @@ impl QueryRange {
             apart: None,
             allows_gaps,
         });
-        Self { plan, shard_query, lead: 0 }
+        Self { plan, shard_query, steps: steps.into() }
     }
 
     /// The complete range that is read, including steps for moving averages.
@@ -96,25 +96,21 @@ impl QueryRange {
             Some(Running::Average { steps }) => usize::from(steps),
             Some(Running::Total) => usize::MAX,
         };
-        let mut unknown = gap::steps_touched(gaps, &self.shard_query.plan);
-        let mut last_touched = None;
-        for (step, is_unknown) in unknown.iter_mut().enumerate() {
-            last_touched = is_unknown.then_some(step).or(last_touched);
-            *is_unknown = last_touched.is_some_and(|touched| step - touched < steps_affected);
+        let touched = gap::steps_touched(gaps, &self.shard_query.plan);
+        let (mut unknown, mut last_touched) = (vec![false; self.plan.scan.buckets as usize], None);
+        for (bucket, (is_touched, step)) in touched.into_iter().zip(&*self.steps).enumerate() {
+            last_touched = is_touched.then_some(bucket).or(last_touched);
+            if let Some(is_unknown) = step.and_then(|step| unknown.get_mut(step as usize)) {
+                *is_unknown = last_touched.is_some_and(|touched| bucket - touched < steps_affected);
+            }
         }
-        unknown.split_off(unknown.len().min(self.lead as usize))
-    }
-
-    /// Adds steps before those of the plan.
-    fn led(self, LeadIn { scan, steps }: LeadIn) -> Self {
-        let shard_query = ShardQuery { plan: scan, ..ShardQuery::clone(&self.shard_query) };
-        Self { shard_query: Arc::new(shard_query), lead: steps, ..self }
+        unknown
     }
 
     fn telling_apart(&self, groups: &[GroupKey]) -> Self {
         let shard_query =
             ShardQuery { apart: Some(groups.to_vec()), ..ShardQuery::clone(&self.shard_query) };
-        Self { plan: self.plan.clone(), shard_query: Arc::new(shard_query), lead: self.lead }
+        Self { shard_query: Arc::new(shard_query), ..self.clone() }
     }
 }
 
@@ -191,29 +187,14 @@ impl PreparedQuery {
             } else {
                 Resolved::without_events(&query, definitions, why)?
             };
-        let query_range =
-            |plan: QueryPlan| QueryRange::of(plan, &query, &resolved, tenant, !query.refuses_gaps);
+        let zone = &query.zone;
         let plans = |step: Step| -> Result<_, Problem> {
-            let current = plan(range, step, &query.zone, retention, now_ms)?;
-            let before = match query.running {
-                Some(Running::Average { steps }) => {
-                    plan_lead(&current, steps - 1, &query.zone, retention, now_ms)
-                }
-                Some(Running::Total) | None => None,
-            };
+            let current = plan(range, step, zone, retention, now_ms)?;
             let compare = query.compare.map(|compare| query.period.compared(compare));
-            let earlier = compare.map(|compare| {
-                plan_earlier(
-                    &current,
-                    before.as_ref(),
-                    range,
-                    compare,
-                    &query.zone,
-                    retention,
-                    now_ms,
-                )
-            });
-            Ok(((current, before), earlier.transpose()?))
+            let earlier = compare
+                .map(|compare| plan_earlier(&current, range, compare, zone, retention, now_ms));
+            let earlier = earlier.transpose()?;
+            Ok((current, earlier))
         };
         // The earlier range may only be stored in coarser windows. `auto` chooses a step that works
         // for both ranges.
@@ -230,19 +211,13 @@ impl PreparedQuery {
             }
             plans => plans?,
         };
-        let (current, before) = current;
-        let (current, earlier) = match before {
-            None => (query_range(current), earlier.map(query_range)),
-            // The additional steps are read together with the others, and removed from the answer.
-            Some(before) => {
-                let shown = current.starts.len();
-                let earlier = earlier.map(|earlier| {
-                    let lead = LeadIn::of(&earlier, shown);
-                    query_range(earlier.without(lead.steps)).led(lead)
-                });
-                (query_range(current).led(LeadIn::of(&before, shown)), earlier)
-            }
-        };
+        let query_range =
+            |read| QueryRange::of(read, &query, &resolved, tenant, !query.refuses_gaps);
+        let reading = Reading::of_current(&current, query.running, zone, retention, now_ms);
+        let current = query_range((reading, current));
+        let earlier = earlier.map(|plan| {
+            query_range((Reading::of_earlier(&plan, query.running, zone, retention, now_ms), plan))
+        });
         let group_names = resolved.group_names;
         Ok(Self { current, earlier, group_names, now_ms, range, after, query, parts: Vec::new() })
     }
@@ -262,7 +237,7 @@ impl PreparedQuery {
     ) -> Result<Self, Problem> {
         let resolved = Resolved::of(&query, definitions)?;
         // Bare cells have no receipt that could tell of a gap.
-        let current = QueryRange::of(plan, &query, &resolved, tenant, false);
+        let current = QueryRange::of((Reading::of(&plan), plan), &query, &resolved, tenant, false);
         let (range, group_names) = (current.plan.range, resolved.group_names);
         Ok(Self {
             range,
@@ -311,7 +286,8 @@ impl PreparedQuery {
             starts: vec![self.current.plan.range.from_ms],
             ..self.current.plan.clone()
         };
-        let current = QueryRange { plan, shard_query: Arc::new(shard_query), lead: 0 };
+        let current =
+            QueryRange { plan, shard_query: Arc::new(shard_query), steps: [Some(0)].into() };
         Some(Self { query, current, earlier: None, ..self.clone() })
     }
 
@@ -402,21 +378,6 @@ impl std::fmt::Display for PreparedQuery {
 pub fn in_formula(problem: Problem) -> Problem {
     let is_of_part = matches!(problem.field.as_deref(), Some("metric" | "agg"));
     if is_of_part { problem.field("formula") } else { problem }
-}
-
-/// Additional steps before those of the answer, for moving averages.
-struct LeadIn {
-    /// The scan plan, extended by these steps.
-    scan: ScanPlan,
-    steps: u32,
-}
-
-impl LeadIn {
-    /// Creates the lead from all steps of a plan except the last `shown`, which belong to the
-    /// answer.
-    fn of(plan: &QueryPlan, shown: usize) -> Self {
-        Self { scan: plan.scan.clone(), steps: (plan.starts.len() - shown) as u32 }
-    }
 }
 
 /// Returns the 422 error for an answer with too many rows.

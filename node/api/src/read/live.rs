@@ -130,7 +130,11 @@ async fn watch(
         return Err(refused("format", "live queries only support JSON"));
     }
     if query.limit > LIVE_ROWS_MAX {
-        return Err(refused("limit", "too many rows for a live query").limit(LIVE_ROWS_MAX as u64));
+        let detail = format!(
+            "too many rows for a live query: ask for at most `limit={LIVE_ROWS_MAX}`, which is not \
+             the default with `formula`, `top` or `exact`"
+        );
+        return Err(refused("limit", &detail).limit(LIVE_ROWS_MAX as u64));
     }
     // The other queries of the connection wait meanwhile. A typo that is not found in time is
     // reported when the query is evaluated.

@@ -61,10 +61,10 @@ const UNEXPLAINED: &str = "INCOMPLETE: events exceed a limit or lack profiles, o
 pub struct Receipt {
     /// Whether every queried shard responded and included every acknowledged write in the range.
     pub complete: bool,
-    /// Whether nothing but `archived` keeps the result from being complete. Only formulas need
-    /// this, so it is not sent.
+    /// Whether more is missing than steps that are `archived`: in the requested range, and in the
+    /// earlier one. Only formulas need this, so it is not sent.
     #[serde(skip)]
-    pub lacks_only_gaps: bool,
+    pub lacks_data: [bool; 2],
     /// Whether the weights behind `sampled` could not be read. The values do not depend on them.
     /// Clients only see that the result is not complete.
     #[serde(skip)]
@@ -295,7 +295,7 @@ impl Receipt {
             kept_since: self.kept_since.max(second.kept_since),
             lost: self.lost.or(second.lost),
             complete: self.complete && second.complete,
-            lacks_only_gaps: false,
+            lacks_data: [0, 1].map(|range| self.lacks_data[range] || second.lacks_data[range]),
             lacks_share: self.lacks_share || second.lacks_share,
             lacks_forgotten: self.lacks_forgotten || second.lacks_forgotten,
             rounded: self.rounded || second.rounded,

@@ -15,7 +15,7 @@ fn receipt(
         rounded: false,
         compared: None,
         late_open: None,
-        lacks_only_gaps: false,
+        lacks_data: [false; 2],
         lacks_share: false,
         lacks_forgotten: false,
         watermark: Some(watermark.to_owned()),

@@ -139,7 +139,7 @@ pub fn lay_out(
         group: groups[line.group as usize].clone(),
         value: line.value,
     });
-    let rest = rest_name(&groups);
+    let rest = rest_name(groups.iter().copied().flatten());
     let rows: Vec<Row> =
         lines.iter().map(|line| row(layout, line, &groups, &rest, current, earlier)).collect();
     let of_all = |(at, aggregate): (usize, &Aggregate)| {
@@ -155,11 +155,11 @@ pub fn lay_out(
     Ok(Page { rows, next, error })
 }
 
-/// Returns a name for the group that combines all remaining groups. It differs from the names of
-/// all other groups.
-fn rest_name(groups: &[&GroupKey]) -> String {
+/// Returns a name for the group that combines all remaining groups. It differs from the `values`
+/// of all other groups.
+pub fn rest_name<'a>(values: impl Iterator<Item = &'a Option<String>> + Clone) -> String {
     let mut name = REST.to_owned();
-    while groups.iter().any(|group| group.iter().any(|value| value.as_deref() == Some(&name))) {
+    while values.clone().any(|value| value.as_deref() == Some(&name)) {
         name.push_str(" (rest)");
     }
     name
@@ -373,7 +373,7 @@ fn row(
                 step.covers.filter(|_| step.is_rounded).map(|range| Covered::of(range).into());
             let accuracies = layout.accuracies(earlier, step.covers.and(line.earlier));
             let time = layout.starts.map(|_| rfc3339(step.start_ms));
-            Compared { time, values, accuracies, covers }
+            Compared { time, values, accuracies, covers, is_read: step.covers.is_some() }
         }),
     }
 }

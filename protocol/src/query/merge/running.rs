@@ -58,8 +58,8 @@ impl Merged {
         }
     }
 
-    /// Computes a cell for every group and step that has begun; `begun` is the number of these
-    /// steps. The first `lead` steps were only read for the averages after them, and are removed.
+    /// Computes a cell for every group and step that has begun. `begun` has the step of each bucket
+    /// up to there; buckets without one were only read for the averages after them, and are removed.
     /// Unless `is_complete`, missing cells are unknown instead of zero.
     ///
     /// # Errors
@@ -68,11 +68,10 @@ impl Merged {
         mut self,
         running: Running,
         aggregates: &[Aggregate],
-        lead: u32,
-        begun: u32,
+        begun: &[Option<u32>],
         is_complete: bool,
     ) -> Result<Self, Problem> {
-        if self.groups.len().saturating_mul(begun as usize) > RUNNING_CELLS_MAX {
+        if self.groups.len().saturating_mul(begun.len()) > RUNNING_CELLS_MAX {
             return Err(too_many_cells(RUNNING_CELLS_MAX));
         }
         let mut figures = Figures { values: Vec::new(), aggregates: aggregates.len() };
@@ -82,12 +81,12 @@ impl Merged {
         }
         // Sorted by step and group, like the cells.
         let mut steps: Vec<Vec<(Cell, Vec<Step>)>> =
-            vec![Vec::new(); begun.saturating_sub(lead) as usize];
+            vec![Vec::new(); begun.iter().flatten().max().map_or(0, |last| *last as usize + 1)];
         for (group, cells) in (0..).zip(of_groups) {
             let mut cells = cells.into_iter().peekable();
             let mut total = Accumulator::default();
             let mut before: Vec<Vec<Step>> = Vec::new();
-            for bucket in 0..begun {
+            for (bucket, step) in (0..).zip(begun) {
                 let cell = cells.next_if(|cell| cell.bucket == bucket).map(|cell| cell.values);
                 let count = cell.as_ref().map_or(0, |values| values.count);
                 let values: Vec<Step> = match running {
@@ -106,7 +105,7 @@ impl Merged {
                         (0..aggregates.len()).map(of).collect()
                     }
                 };
-                if let Some(step) = bucket.checked_sub(lead) {
+                if let Some(step) = *step {
                     let values_of_step = Accumulator { count, ..Accumulator::default() };
                     steps[step as usize]
                         .push((Cell { group, bucket: step, values: values_of_step }, values));
@@ -183,9 +182,8 @@ mod tests {
 
     fn run(steps: &[&[u64]], running: Running, lead: u32) -> Vec<Vec<Option<f64>>> {
         let aggregates = [Aggregate::Count, Aggregate::Users, Aggregate::Sum, Aggregate::Avg];
-        let merged = merged(steps)
-            .run(running, &aggregates, lead, steps.len() as u32, true)
-            .expect("few cells");
+        let begun = Vec::from_iter((0..steps.len() as u32).map(|bucket| bucket.checked_sub(lead)));
+        let merged = merged(steps).run(running, &aggregates, &begun, true).expect("few cells");
         let figures = merged.figures.as_ref().expect("made");
         assert!(figures.values.iter().all(|step| step.accuracy == Accuracy::EXACT));
         (0..merged.cells.len())
@@ -222,7 +220,7 @@ mod tests {
         for (running, last) in [(Running::Total, Some(1.0)), (Running::Average { steps: 1 }, None)]
         {
             let merged = merged(&[&[], &[1], &[]])
-                .run(running, &[Aggregate::Count], 0, 3, false)
+                .run(running, &[Aggregate::Count], &[0, 1, 2].map(Some), false)
                 .expect("few cells");
             let figures = merged.figures.as_ref().expect("made");
             assert_eq!([0, 1, 2].map(|cell| figures.value(cell, 0)), [None, Some(1.0), last]);

@@ -23,14 +23,12 @@ enum Shift {
 /// Plans the earlier range for a comparison with `current`, which is the plan for `asked`. Each
 /// bucket is compared with the one at the same position in the calendar. Time that is still in the
 /// future is left out, so an unfinished period is compared with the same part of the earlier one.
-/// `before` is `current` with the additional steps that moving averages need.
 ///
 /// # Errors
 /// 422: the calendar does not go back that far, or the stored windows cannot provide the steps of
 /// the earlier range.
 pub fn plan_earlier(
     current: &QueryPlan,
-    before: Option<&QueryPlan>,
     asked: TimeRange,
     compare: Compare,
     zone: &Zone,
@@ -46,15 +44,14 @@ pub fn plan_earlier(
             Shift::Days(7 * (months * StepWidth::Month.ms() / WEEK_MS))
         }
         Compare::Months(months) => Shift::Months(months),
-        Compare::From { at_ms } => back_to(at_ms, asked.from_ms, zone)?,
+        Compare::From { at_ms } => back_to(at_ms, asked, current.step, zone)?,
     };
     let is_by_month = matches!(shift, Shift::Months(_));
     let is_cut =
         (asked.from_ms..asked.to_ms).contains(&now_ms) && asked.to_ms > Grain::Minute.ceil(now_ms);
     let earlier = |at_ms| shift.apply(at_ms, zone).map(|at| at.timestamp().as_millisecond());
-    let first_ms = before.map_or(asked.from_ms, |before| before.range.from_ms);
     let (from_ms, mut to_ms) =
-        (earlier(first_ms)?, earlier(if is_cut { now_ms } else { asked.to_ms })?);
+        (earlier(asked.from_ms)?, earlier(if is_cut { now_ms } else { asked.to_ms })?);
     if compare == Compare::Previous
         && (to_ms > asked.from_ms || (!is_cut && !is_by_month && asked.length_ms() % DAY_MS == 0))
     {
@@ -93,8 +90,7 @@ pub fn plan_earlier(
         None if range.from_ms < range.to_ms => plan.scan = scan(range, &[range.from_ms]),
         None => plan.scan.buckets = 1,
         Some(width) => {
-            let there = before
-                .unwrap_or(current)
+            let there = current
                 .starts
                 .iter()
                 .map(|start| shift.step(*start, width, zone))
@@ -201,8 +197,13 @@ fn just_before(
 }
 
 /// Returns the shift to a range that begins at `at_ms`. It is measured in calendar units if both
-/// ranges begin at the same time of day.
-fn back_to(at_ms: i64, from_ms: i64, zone: &Zone) -> Result<Shift, Problem> {
+/// ranges begin at the same time of day, or if the steps are such units: then only the date counts.
+fn back_to(
+    at_ms: i64,
+    TimeRange { from_ms, to_ms }: TimeRange,
+    step: Option<StepWidth>,
+    zone: &Zone,
+) -> Result<Shift, Problem> {
     if at_ms >= from_ms {
         let detail = format!(
             "`compare` is the start of an earlier range, but {} is not before {}",
@@ -212,11 +213,24 @@ fn back_to(at_ms: i64, from_ms: i64, zone: &Zone) -> Result<Shift, Problem> {
         return Err(Problem::new(ErrorCode::BadRange, detail).field("compare"));
     }
     let (here, there) = (local(from_ms, zone)?, local(at_ms, zone)?);
-    if here.time() != there.time() {
+    if here.time() != there.time() && step < Some(StepWidth::Day) {
         return Ok(Shift::Ms(from_ms - at_ms));
     }
-    let days = there.date().until(here.date()).map_err(|_| no_earlier())?.get_days();
-    Ok(Shift::Days(i64::from(days)))
+    let begins_month = |at: &ZonedDateTime| {
+        at.day() == 1 && at.start_of_day().is_ok_and(|start| start.timestamp() == at.timestamp())
+    };
+    let is_by_month = match step {
+        Some(StepWidth::Month) => here.day() == there.day(),
+        Some(StepWidth::Week) => false,
+        _ => [&here, &there, &local(to_ms, zone)?].into_iter().all(begins_month),
+    };
+    let unit = if is_by_month { Unit::Month } else { Unit::Day };
+    let span = there.date().until((unit, here.date())).map_err(|_| no_earlier())?;
+    match (span.get_months(), span.get_days()) {
+        (0, 0) => Err(no_earlier()),
+        (0, days) => Ok(Shift::Days(days.into())),
+        (months, _) => Ok(Shift::Months(months.into())),
+    }
 }
 
 impl Shift {

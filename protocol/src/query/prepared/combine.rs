@@ -8,6 +8,7 @@ use crate::aggregate::interval::{ERROR_MAX, Interval};
 use crate::error::{ErrorCode, Problem};
 use crate::limits::ROWS_MAX;
 use crate::query::answer::{Accuracies, Accuracy, Answer, Compared, Receipt, Row, worst_error};
+use crate::query::merge::rest_name;
 use crate::query::request::formula::{Figure, Formula};
 use crate::query::request::{Aggregate, Order};
 use crate::time::{SECOND_MS, rfc3339};
@@ -114,9 +115,8 @@ pub(crate) fn combine(
         receipt.shards.answered == receipt.shards.asked
             && (has_steps || receipt.archived.is_empty())
     });
-    let is_complete = answers
-        .iter()
-        .all(|Answer { receipt, .. }| receipt.complete || (has_steps && receipt.lacks_only_gaps));
+    let is_covered = |range: usize| answers.iter().all(|answer| !answer.receipt.lacks_data[range]);
+    let is_covered = [0, 1].map(is_covered);
     let in_gaps = times_in_gaps(parts, &answers, |part| Some(&part.current));
     let earlier_in_gaps = times_in_gaps(parts, &answers, |part| part.earlier.as_ref());
     // Steps begin on whole seconds, so their timestamps can be compared as text.
@@ -127,7 +127,7 @@ pub(crate) fn combine(
         let has_begun = place.0.is_none_or(|time| time <= now.as_str());
         let side = |of: fn(&Row) -> Option<Found<'_>>, is_known: bool| Side {
             values: line.iter().map(|row| row.and_then(of)).collect(),
-            is_known: is_complete && is_known,
+            is_known,
         };
         // The accuracies are those of the operands, followed by that of the result.
         let reckon = |side: &Side<'_>| -> (Values, Accuracies) {
@@ -153,22 +153,20 @@ pub(crate) fn combine(
         let is_outside = |gaps: &BTreeSet<String>| place.0.is_none_or(|time| !gaps.contains(time));
         let (values, accuracies) = reckon(&side(
             |row| Some((&row.values, &row.accuracies)),
-            has_begun && is_outside(&in_gaps),
+            is_covered[0] && has_begun && is_outside(&in_gaps),
         ));
         let earlier = line.iter().flatten().find_map(|row| row.compare.as_ref());
         let compare = earlier.map(|earlier| {
-            // If no part has a value for the earlier step, the formula has none either.
-            let all = line.iter().flatten().filter_map(|row| row.compare.as_ref());
-            let is_there = all.flat_map(|compared| compared.values.values()).any(Option::is_some);
             let (values, accuracies) = reckon(&side(
                 |row| row.compare.as_ref().map(|then| (&then.values, &then.accuracies)),
-                is_there && is_outside(&earlier_in_gaps),
+                is_covered[1] && earlier.is_read && is_outside(&earlier_in_gaps),
             ));
             Compared {
                 time: earlier.time.clone(),
                 values,
                 accuracies,
                 covers: earlier.covers.clone(),
+                is_read: earlier.is_read,
             }
         });
         let group = (!names.is_empty()).then(|| {
@@ -187,6 +185,12 @@ pub(crate) fn combine(
             covers: first.covers.clone(),
             compare,
         });
+    }
+    // Each part has only avoided the names of its own groups.
+    let named = rows.iter().filter(|row| !row.rest).filter_map(|row| row.group.as_ref());
+    let rest = rest_name(named.flat_map(|group| group.values()));
+    for group in rows.iter_mut().filter(|row| row.rest).filter_map(|row| row.group.as_mut()) {
+        group.values_mut().for_each(|value| *value = Some(rest.clone()));
     }
     order(&mut rows, prepared.query.order, &formula.name);
     if rows.len() > prepared.query.limit && prepared.query.limit == ROWS_MAX {

@@ -78,11 +78,7 @@ impl PreparedQuery {
                 cells_max: ANSWER_CELLS_MAX,
                 ..ShardQuery::clone(&query_range.shard_query)
             };
-            QueryRange {
-                plan: query_range.plan.clone(),
-                shard_query: Arc::new(shard_query),
-                lead: query_range.lead,
-            }
+            QueryRange { shard_query: Arc::new(shard_query), ..query_range.clone() }
         };
         let query = Self {
             current: counted(&self.current),

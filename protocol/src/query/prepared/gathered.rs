@@ -12,7 +12,6 @@ use crate::query::answer::{
 };
 use crate::query::gap::{self, GAPS_MAX, Gap};
 use crate::query::merge::{EarlierStep, Layout, Merged, Merger, TopCells, lay_out};
-use crate::query::plan::QueryPlan;
 use crate::query::request::{Aggregate, MetricSelector, Order, Partial, Running, TimeRange};
 use crate::time::rfc3339;
 
@@ -202,16 +201,16 @@ impl PreparedQuery {
                 .into_iter()
                 .filter_map(|(gathered, query_range)| gathered.zip(query_range))
             {
-                let begun = query_range.lead
-                    + query_range.plan.starts.partition_point(|start| *start <= self.now_ms) as u32;
+                let begun = query_range.plan.starts.partition_point(|start| *start <= self.now_ms);
+                let is_ahead = |step: &Option<u32>| *step >= Some(begun as u32);
+                let steps = query_range.steps.split(is_ahead).next().unwrap_or_default();
                 // An empty step outside the gaps is a zero, and belongs into the averages. Steps
                 // that depend on a gap lose their values below.
                 let is_complete = covers_but_gaps(gathered, query_range);
                 gathered.merged = std::mem::take(&mut gathered.merged).run(
                     running,
                     &self.query.aggregates,
-                    query_range.lead,
-                    begun,
+                    steps,
                     is_complete,
                 )?;
             }
@@ -235,7 +234,7 @@ impl PreparedQuery {
         }
         let earlier_steps = self.earlier.as_ref().map(earlier_steps).unwrap_or_default();
         let covers =
-            if self.current.plan.rounded { covered(&self.current.plan) } else { Vec::new() };
+            if self.current.plan.rounded { self.current.plan.covered() } else { Vec::new() };
         // A group without a cell may have overflowed, so it is not known to have 0.
         let has_overflow = self.reads_events() && both().any(|one| one.merged.other.counted > 0);
         let layout = Layout {
@@ -267,7 +266,7 @@ impl PreparedQuery {
         }
         let rows =
             if self.query.exact { exact::added_up(&self.query, page.rows) } else { page.rows };
-        let range = self.current.plan.range;
+        let (range, has_steps) = (self.current.plan.range, self.current.plan.step.is_some());
         // No metric has a key, so nothing was ever written, and no window can be open or closed.
         let is_blank =
             self.current.shard_query.metric == MetricSelector::All && !current.merged.metric_known;
@@ -278,7 +277,8 @@ impl PreparedQuery {
                 .map(|position| cursor::encode(self.query.fingerprint(), self.range, &position)),
             receipt: Receipt {
                 complete: is_whole_but_gaps && gaps.is_empty(),
-                lacks_only_gaps: is_whole_but_gaps && !gaps.is_empty(),
+                lacks_data: is_covered
+                    .map(|is_covered| !is_covered || !(has_steps || gaps.is_empty())),
                 lacks_share: false,
                 lacks_forgotten: false,
                 from: rfc3339(range.from_ms),
@@ -312,23 +312,11 @@ impl PreparedQuery {
     }
 }
 
-/// The range that is read for each step. `None` if nothing is read.
-fn covered(plan: &QueryPlan) -> Vec<Option<TimeRange>> {
-    let mut steps = vec![None; plan.scan.buckets as usize];
-    for slice in &plan.scan.slices {
-        if let Some(step) = steps.get_mut(slice.bucket as usize) {
-            let from_ms = step.map_or(slice.from_ms, |step: TimeRange| step.from_ms);
-            *step = Some(TimeRange { from_ms, to_ms: slice.to_ms });
-        }
-    }
-    steps
-}
-
 fn earlier_steps(query_range: &QueryRange) -> Vec<EarlierStep> {
     let step = |(start_ms, covers): (&i64, Option<TimeRange>)| EarlierStep {
         start_ms: *start_ms,
         covers,
         is_rounded: query_range.plan.rounded,
     };
-    query_range.plan.starts.iter().zip(covered(&query_range.plan)).map(step).collect()
+    query_range.plan.starts.iter().zip(query_range.plan.covered()).map(step).collect()
 }

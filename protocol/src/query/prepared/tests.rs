@@ -1,3 +1,5 @@
+mod calendars;
+mod formulas;
 mod gaps;
 
 use serde_json::json;

@@ -94,7 +94,7 @@ const CLOSED = 2;
 function parameterOf(path: string): [string, string] {
   // Without an explicit limit these queries return all rows, possibly more than can be pushed. One
   // such query would get the whole stream rejected.
-  const isUnlimited = /[?&](formula|top)=/.test(path) && !/[?&]limit=/.test(path);
+  const isUnlimited = /[?&](formula=|top=|exact=1)/.test(path) && !/[?&]limit=/.test(path);
   const text = `${path}${isUnlimited ? `&limit=${LIVE_ROWS_MAX}` : ""}&partial=allow`;
   return path.startsWith("named/")
     ? ["named", text.slice("named/".length)]

@@ -1,5 +1,5 @@
-//! An answer as an Arrow IPC stream with one batch. It has the same columns as the CSV, and the
-//! schema's metadata has receipt and cursor.
+//! An answer as an Arrow IPC stream with one batch. The schema's metadata has the receipt, with
+//! the range that is covered, and the cursor.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use jiff::Timestamp;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::query::answer::{Answer, Row};
 use tallymesh_protocol::query::prepared::PreparedQuery;
+use tallymesh_protocol::query::request::Running;
 
 pub const MEDIA_TYPE: &str = "application/vnd.apache.arrow.stream";
 
 /// Encodes the answer. The columns are `time` (milliseconds, UTC) if there are steps, a text column
-/// for each dimension, and the values: `events` as `uint64`, all others as `float64`. With a
-/// comparison, the earlier values follow. Every column is nullable.
+/// for each dimension, and the values: `events` as `uint64` unless it is averaged, all others as
+/// `float64`. With a comparison, the earlier values follow. Every column is nullable.
 ///
 /// # Errors
 /// Errors of the encoder.
@@ -33,14 +34,11 @@ fn encode(prepared: &PreparedQuery, answer: &Answer) -> Result<Vec<u8>, ArrowErr
     if stepped {
         columns.push(("time".to_owned(), times(rows, |row| row.time.as_deref())));
     }
-    for name in prepared.group_names() {
-        let values =
-            rows.iter().map(|row| row.group.as_ref().and_then(|group| group.get(name)?.as_deref()));
-        columns.push((name.clone(), Arc::new(values.collect::<StringArray>())));
-    }
+    let groups_at = columns.len();
     let labels = prepared.labels();
     // A formula may be called `events`, but it is not an integer.
-    let is_whole = |label: &str| label == "events" && prepared.parts().is_empty();
+    let is_averaged = matches!(prepared.query.running, Some(Running::Average { .. }));
+    let is_whole = |label: &str| label == "events" && prepared.parts().is_empty() && !is_averaged;
     for label in &labels {
         let value = |row: &Row| row.values.get(label).copied().flatten();
         columns.push((label.clone(), numbers(is_whole(label), rows, value)));
@@ -57,6 +55,16 @@ fn encode(prepared: &PreparedQuery, answer: &Answer) -> Result<Vec<u8>, ArrowErr
             columns.push((format!("compare.{label}"), numbers(is_whole(label), rows, value)));
         }
     }
+    // Readers that go by name would lose one of two columns such as `time`.
+    let group = |name: &String| -> (String, ArrayRef) {
+        let is_taken = columns.iter().any(|(taken, _)| taken == name);
+        let values =
+            rows.iter().map(|row| row.group.as_ref().and_then(|group| group.get(name)?.as_deref()));
+        let heading = if is_taken { format!("properties.{name}") } else { name.clone() };
+        (heading, Arc::new(values.collect::<StringArray>()))
+    };
+    let groups = Vec::from_iter(prepared.group_names().iter().map(group));
+    columns.splice(groups_at..groups_at, groups);
     let fields: Vec<Field> = columns
         .iter()
         .map(|(name, array)| Field::new(name, array.data_type().clone(), true))

@@ -46,6 +46,7 @@ fn columns_stand_in_the_order_asked() {
         accuracies: Default::default(),
         covers: None,
         compare: Some(Compared {
+            is_read: true,
             time: Some("e".to_owned()),
             values: values(2.5),
             accuracies: Default::default(),
@@ -80,7 +81,7 @@ fn the_footer_shouts_when_something_is_missing() {
         rounded: false,
         compared: None,
         late_open: None,
-        lacks_only_gaps: false,
+        lacks_data: [false; 2],
         lacks_share: false,
         lacks_forgotten: false,
         watermark: None,

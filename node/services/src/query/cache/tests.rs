@@ -56,7 +56,7 @@ fn answer(number: usize, answered: u32) -> Answer {
         rounded: false,
         compared: None,
         late_open: None,
-        lacks_only_gaps: false,
+        lacks_data: [false; 2],
         lacks_share: false,
         lacks_forgotten: false,
         watermark: None,

@@ -32,6 +32,18 @@ async fn arrow(node: &TestNode, query: &str) -> (RecordBatch, Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn arrow_columns_have_distinct_names_and_averages_keep_their_fractions() {
+    let node = TestNode::start().await;
+    let event = json!({"event": "a", "timestamp": "2026-01-02T12:00:00Z", "time": "noon"});
+    assert!(node.post_json("/v1/events", &event).await.is_ok());
+    let query = "metric=a&agg=events&from=2026-01-02&to=2026-01-03&step=1d&running=4&group_by=time";
+    let (batch, _) = arrow(&node, query).await;
+    let names = Vec::from_iter(batch.schema_ref().fields().iter().map(|field| field.name()));
+    assert_eq!(names, ["time", "properties.time", "events"]);
+    assert_eq!(batch.column(2).as_primitive::<Float64Type>().value(0), 0.25);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_arrow_stream_says_the_same_as_json() {
     let node = TestNode::start().await;
     let events: Vec<Value> = (0..200)

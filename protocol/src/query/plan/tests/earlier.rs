@@ -1,7 +1,7 @@
 //! Plans for earlier ranges: comparisons and moving averages.
 
 use super::*;
-use crate::query::request::Compare;
+use crate::query::request::{Compare, Running};
 
 /// The steps that a range is compared with: start, and number of hours read.
 fn compared(
@@ -14,8 +14,8 @@ fn compared(
 ) -> (TimeRange, Vec<(String, f64)>) {
     let (asked, zone, now) = (range(from, to), zone(tz), ms(now));
     let current = plan(asked, step, &zone, Retention::default(), now).expect("plans");
-    let earlier = plan_earlier(&current, None, asked, compare, &zone, Retention::default(), now)
-        .expect("plans");
+    let earlier =
+        plan_earlier(&current, asked, compare, &zone, Retention::default(), now).expect("plans");
     assert_eq!(earlier.starts.len(), current.starts.len());
     assert!(
         earlier.scan.slices.windows(2).all(|s| s[0].to_ms <= s[1].from_ms),
@@ -179,29 +179,28 @@ fn a_moving_average_also_reads_earlier_steps() {
     let asked = range("2026-10-26T23:00:00Z", "2026-10-29T23:00:00Z");
     let (day, now) = (Step::Every(StepWidth::Day), ms("2026-12-01T00:00:00Z"));
     let current = plan(asked, day, &berlin, Retention::default(), now).expect("plans");
-    let whole = plan_lead(&current, 6, &berlin, Retention::default(), now).expect("kept");
+    let week = Some(Running::Average { steps: 7 });
+    let read = |reading: Reading| {
+        let (lead, slices) = (reading.steps.partition_point(Option::is_none), reading.scan.slices);
+        assert_eq!(reading.steps[lead..], [0, 1, 2].map(Some));
+        (lead, TimeRange { from_ms: slices[0].from_ms, to_ms: slices[slices.len() - 1].to_ms })
+    };
+    let all = Retention::default();
     assert_eq!(
-        (whole.starts.len(), whole.range),
-        (9, range("2026-10-20T22:00:00Z", "2026-10-29T23:00:00Z"))
+        read(Reading::of_current(&current, week, &berlin, all, now)),
+        (6, range("2026-10-20T22:00:00Z", "2026-10-29T23:00:00Z"))
     );
-    assert_eq!(whole.clone().without(6), QueryPlan { grain: whole.grain, ..current.clone() });
-    let earlier = plan_earlier(
-        &current,
-        Some(&whole),
-        asked,
-        Compare::Days(7),
-        &berlin,
-        Retention::default(),
-        now,
-    )
-    .expect("plans");
+    let earlier =
+        plan_earlier(&current, asked, Compare::Days(7), &berlin, all, now).expect("plans");
+    assert_eq!(earlier.range, range("2026-10-19T22:00:00Z", "2026-10-22T22:00:00Z"));
     assert_eq!(
-        (earlier.starts.len(), earlier.range),
-        (9, range("2026-10-13T22:00:00Z", "2026-10-22T22:00:00Z"))
+        read(Reading::of_earlier(&earlier, week, &berlin, all, now)),
+        (6, range("2026-10-13T22:00:00Z", "2026-10-22T22:00:00Z"))
     );
-    assert_eq!(earlier.without(6).range, range("2026-10-19T22:00:00Z", "2026-10-22T22:00:00Z"));
-    let short = Retention { day_ms: Some(35 * DAY_MS as u64), ..Retention::default() };
-    assert_eq!(plan_lead(&current, 6, &berlin, short, now), None, "not all of them are kept");
+    let kept = |days: u64| Retention { day_ms: Some(days * DAY_MS as u64), ..all };
+    assert_eq!(read(Reading::of_current(&current, week, &berlin, kept(35), now)).0, 0);
+    assert_eq!(read(Reading::of_current(&current, week, &berlin, kept(39), now)).0, 3);
+    assert_eq!(read(Reading::of_earlier(&earlier, week, &berlin, kept(46), now)).0, 3);
 }
 
 #[test]
@@ -219,8 +218,8 @@ fn a_few_minutes_are_not_compared_with_a_whole_hour() {
     ] {
         let asked = range(from, to);
         let current = plan(asked, Step::None, &zone, short, now).expect("plans");
-        let earlier = plan_earlier(&current, None, asked, Compare::Days(days), &zone, short, now)
-            .expect("plans");
+        let earlier =
+            plan_earlier(&current, asked, Compare::Days(days), &zone, short, now).expect("plans");
         let read_ms: i64 = earlier.scan.slices.iter().map(|s| s.to_ms - s.from_ms).sum();
         assert_eq!(read_ms, minutes * MINUTE_MS, "{from} to {to}, {days} days before");
         assert_eq!((earlier.range.length_ms(), earlier.rounded), (read_ms, days == 7));
@@ -245,7 +244,6 @@ fn a_range_can_be_compared_with_any_earlier_one() {
         plan(asked, Step::None, &Zone::utc(), Retention::default(), asked.to_ms).expect("plans");
     let later = plan_earlier(
         &current,
-        None,
         asked,
         from(december),
         &Zone::utc(),

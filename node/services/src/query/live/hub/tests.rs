@@ -64,7 +64,7 @@ impl Source for Fake {
                 rounded: false,
                 compared: None,
                 late_open: None,
-                lacks_only_gaps: false,
+                lacks_data: [false; 2],
                 lacks_share: false,
                 lacks_forgotten: false,
                 watermark: None,

@@ -15,7 +15,7 @@ fn receipt(answered: u32, watermark: u32) -> Receipt {
         rounded: false,
         compared: None,
         late_open: None,
-        lacks_only_gaps: false,
+        lacks_data: [false; 2],
         lacks_share: false,
         lacks_forgotten: false,
         watermark: Some(format!("2026-01-01T00:00:{watermark:02}Z")),
