@@ -202,7 +202,9 @@ impl Run {
             if is_short(name) && hidden.is_none() {
                 continue;
             }
-            let says_it = Filter::none_of(name, [None]);
+            // A filter on the plain name would find the ids themselves, which queries cannot read.
+            let is_id = name == "event_id" && parameter != "filter";
+            let says_it = Filter::none_of(if is_id { "properties.event_id" } else { name }, [None]);
             let saying = ShardEventsQuery { filters: vec![says_it], limit: 1, ..all.clone() };
             if self
                 .found(&saying, time.min(self.left()))

@@ -214,7 +214,14 @@ impl Run {
         };
         let answer = self.answer_with_losses(&counted).await?;
         let lost_only_windows = answer.receipt.lost.is_some() && self.lost(prepared).is_none();
-        if answer.receipt.other_share <= OTHER_SHARE_MAX && !lost_only_windows {
+        // A few events may be most of the users, or all that a pattern or a negation is after.
+        let needs_all = prepared.parts().iter().chain([prepared]).any(|part| {
+            let is_distinct = |of: &Aggregate| matches!(of, Aggregate::Users | Aggregate::Sessions);
+            part.query.aggregates.iter().any(is_distinct)
+                || part.query.filters.iter().any(|filter| filter.negated || filter.like.is_some())
+        });
+        let other_share_max = if needs_all { 0.0 } else { OTHER_SHARE_MAX };
+        if answer.receipt.other_share <= other_share_max && !lost_only_windows {
             return Ok(answer);
         }
         // The raw events may have been deleted already. In that case, fall back on the answer from

@@ -5,6 +5,7 @@ use super::people;
 use crate::definition::{DefinitionSet, FieldRef, MetricDefinition};
 use crate::error::{ErrorCode, Problem, nearest};
 use crate::filter::Filter;
+use crate::limits::FILTER_VALUES_MAX;
 use crate::query::ad_hoc::{AdHocQuery, events_behind};
 use crate::query::request::{
     DimensionFilter, DimensionRef, MetricQuery, MetricSelector, check_single_filters,
@@ -79,10 +80,18 @@ impl Resolved {
             }
         }
         for filter in &query.filters {
-            let (dimension, _) = dimensions
+            let (dimension, name) = dimensions
                 .find("filter", &filter.dimension)
                 .map_err(|problem| with_way_out(problem, query, definitions))?;
-            let Filter { negated, values, like, .. } = filter.clone();
+            let Filter { negated, mut values, like, .. } = filter.clone();
+            if name == "value" {
+                // Stored events do not keep the spelling of their value: a replay counts 9.90 as 9.9.
+                let numbers =
+                    filter.values.iter().flatten().filter_map(|of| of.parse::<f64>().ok());
+                let others = numbers.map(|number| Some(number.to_string()));
+                values.extend(others.filter(|text| !filter.values.contains(text)));
+                values.truncate(FILTER_VALUES_MAX.max(filter.values.len()));
+            }
             resolved.filters.push(DimensionFilter { dimension, negated, values, like });
         }
         if query.exact {

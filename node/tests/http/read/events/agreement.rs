@@ -54,6 +54,17 @@ async fn the_top_pages_are_found_among_more_than_fit_into_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ids_of_events_are_refused_where_they_would_count_as_missing() {
+    let node = TestNode::start().await;
+    send(&node, [json!({"event": "view", "event_id": "1"})]).await;
+    for asked in ["group_by=event_id", "agg=unique(event_id)"] {
+        let answer = node.get(&format!("/v1/query?metric=view&range=1h&{asked}")).await;
+        assert!(answer.body.to_string().contains("can only be used in filters"), "{answer:?}");
+    }
+    assert_eq!(rows(&node, "metric=view&filter=event_id:1").await, json!([[null, 1]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_last_of_one_millisecond_is_the_greatest_before_and_after_a_deletion() {
     let node = TestNode::start_with(|_| {}).await;
     let now_ms = node.node().app().now_ms();
@@ -139,6 +150,21 @@ async fn a_metric_that_has_no_room_for_long_texts_does_not_change_what_filters_f
         assert_eq!(got["data"][0]["values"]["count"], count, "{filter}");
         assert_eq!(got["receipt"]["other_share"].as_f64(), Some(share), "{filter}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kept_question_still_finds_rare_long_texts_and_values_of_another_spelling() {
+    let node = TestNode::start().await;
+    let (ms, long) = (node.node().app().now_ms() - 600_000, format!("/app?{}", "x".repeat(1_100)));
+    let view = |page: &str, user| json!({"event": "view", "timestamp": ms, "page": page, "user_id": user, "value": 9.9});
+    send(&node, vec![view("/app", "ada"); 200].into_iter().chain([view(&long, "bob")])).await;
+    for (query, name) in [("group_by=page", "pages"), ("filter=value:9.90", "prices")] {
+        let keep = format!("/v1/query/keep?metric=view&range=1h&agg=count,users&{query}&as={name}");
+        assert!(answer(node.request(Method::POST, &keep)).await.is_ok());
+        until_done(&node, name).await;
+    }
+    assert_eq!(rows(&node, "metric=view&agg=users&filter=page^=/app").await, json!([[null, 2]]));
+    assert_eq!(rows(&node, "metric=prices&filter=value:9.90").await, json!([[null, 201]]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
