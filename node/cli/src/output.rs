@@ -199,12 +199,20 @@ pub fn print_json(value: &impl serde::Serialize) -> Result<(), CliError> {
 /// # Errors
 /// Stdout cannot be written to.
 pub fn print_text(text: &str) -> Result<(), CliError> {
+    print_while_read(text).map(drop)
+}
+
+/// Like [`print_text`], and returns whether the reader is still there.
+///
+/// # Errors
+/// Stdout cannot be written to.
+pub fn print_while_read(text: &str) -> Result<bool, CliError> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
             Err(CliError::Failed(format!("cannot print: {e}")))
         }
-        _ => Ok(()),
+        written => Ok(written.is_ok()),
     }
 }
 

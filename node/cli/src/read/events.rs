@@ -14,7 +14,7 @@ use tallymesh_protocol::query::events::{EVENTS_MAX, EventRecord, EventsPage, Eve
 use super::tail::event_text;
 use crate::admin::lake::repair::try_repair;
 use crate::client::{CliError, Client, ServerArgs};
-use crate::output::{Format, OutputArgs, print_text};
+use crate::output::{Format, OutputArgs, print_text, print_while_read};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -197,7 +197,9 @@ async fn show(which: &Which, of: Option<(&'static str, String)>) -> Result<(), C
             person.iter_mut().for_each(|person| person.saw(event));
             text.push_str(&as_line(event, which.output.format, with_colour)?);
         }
-        print_text(&text)?;
+        if !print_while_read(&text)? {
+            return Ok(());
+        }
         match page.cursor {
             Some(next) if left > 0 => {
                 // If matches are rare, many pages may be empty.

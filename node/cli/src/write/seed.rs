@@ -18,7 +18,7 @@ use rand::rngs::SmallRng;
 use serde_json::json;
 use tallymesh_protocol::time::time_zones;
 use tallymesh_storage::clock::{Clock, SystemClock};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::file::{Batches, LineCounts};
@@ -31,6 +31,7 @@ use crate::output::progress::{Progress, Unit};
 use crate::output::{Format, OutputArgs, grouped, print_json, print_text, printable};
 
 const COUNT_DEFAULT: u64 = 50_000;
+const CONCURRENCY_DEFAULT: usize = 4;
 /// Maximum number of batches queued between the reader and the senders.
 const BATCHES_WAITING_MAX: usize = 4;
 /// With a rate limit, batches are small enough that this many are sent per second.
@@ -55,7 +56,9 @@ You can resend a file within `dedup.horizon` (24 hours by default) without any l
                         new event in addition to its old version. The report shows how many lines \
                         had already been counted and where the new ones are. With --id-field, \
                         lines are identified by a stable field instead, and only the first version \
-                        of each is counted.")]
+                        of each is counted. A version with another event name, source, device or \
+                        country is a different event and counts, too: to correct those, delete the \
+                        import first.")]
 pub struct SeedArgs {
     #[command(flatten)]
     server: ServerArgs,
@@ -78,6 +81,10 @@ pub struct SeedArgs {
     /// line]
     #[arg(long, value_name = "FIELD", requires = "file")]
     id_field: Option<String>,
+    /// Field with the user of each event, for example `userId` or `properties.distinct_id`
+    /// [default: user_id]
+    #[arg(long, value_name = "FIELD", requires = "file")]
+    user_field: Option<String>,
     /// Use the current time for events without a timestamp, even if another field looks like one
     #[arg(long, requires = "file", conflicts_with = "time_field")]
     as_of_now: bool,
@@ -111,14 +118,10 @@ pub struct SeedArgs {
         value_parser = clap::value_parser!(u64).range(1..=10_000)
     )]
     batch: u64,
-    /// Number of parallel requests
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 4,
-        value_parser = clap::value_parser!(u16).range(1..=256)
-    )]
-    concurrency: u16,
+    /// Number of parallel requests [default: 4, or 1 with --id-field, so that the first version of
+    /// a line arrives first]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    concurrency: Option<u16>,
     /// How long to retry while the node is unreachable or busy, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     retry_for: u64,
@@ -151,13 +154,16 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
     let rate = args.rate;
     let started = tokio::time::Instant::now();
     let (batches, receiver) = mpsc::channel(BATCHES_WAITING_MAX);
-    let reader = tokio::task::spawn_blocking(move || -> Result<(), CliError> {
-        while let Some(batch) = (source.next)()? {
-            if batches.blocking_send(batch).is_err() {
-                break;
-            }
-        }
-        Ok(())
+    let (ended, reader) = oneshot::channel();
+    // Not a task, because the runtime would wait at the end for a pipe that stays open.
+    std::thread::spawn(move || {
+        let mut read = || {
+            while let Some(batch) = (source.next)()?
+                && batches.blocking_send(batch).is_ok()
+            {}
+            Ok(())
+        };
+        let _ = ended.send(read());
     });
     let paced = ReceiverStream::new(receiver).scan(0u64, move |given, batch: Batch| {
         let due = started + Duration::from_secs_f64(rate.map_or(0.0, |r| *given as f64 / r as f64));
@@ -167,12 +173,13 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
             Some(batch)
         }
     });
+    let usual_concurrency = if args.id_field.is_some() { 1 } else { CONCURRENCY_DEFAULT };
     let mut answers = paced
         .map(|batch| {
             let sender = sender.clone();
             async move { sender.send(&batch).await.map(|part| (batch.span(), part)) }
         })
-        .buffer_unordered(usize::from(args.concurrency))
+        .buffer_unordered(args.concurrency.map_or(usual_concurrency, usize::from))
         .boxed();
     let mut failed = None;
     while let Some(answer) = answers.next().await {
@@ -193,9 +200,9 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
     }
     // This closes the channel, which also stops the reader.
     drop(answers);
-    let read = match reader.await {
-        Ok(result) => result,
-        Err(e) => Err(CliError::Failed(format!("the reader stopped: {e}"))),
+    let read = match failed {
+        Some(_) => Ok(()),
+        None => reader.await.unwrap_or_else(|_| Err(CliError::Failed("the reader stopped".into()))),
     };
     let took = progress.finish();
     if totals.sent > 0 || read.is_ok() {
@@ -210,6 +217,13 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
         crate::client::report(format_args!(
             "{} lines have no `{field}`, and are identified by their text",
             grouped(&by_text.to_string())
+        ));
+    }
+    let relabelled = counts.with_other_label.load(Ordering::Relaxed);
+    if let Some(name) = args.import.as_ref().filter(|_| relabelled > 0) {
+        crate::client::report(format_args!(
+            "{} lines keep an `import_label` of their own: `--import {name}` does not delete them",
+            grouped(&relabelled.to_string())
         ));
     }
     let not_counted = totals.rejected
@@ -261,6 +275,8 @@ impl Source {
         let fields = Fields {
             time: args.time_field.clone(),
             id: args.id_field.clone(),
+            user: args.user_field.clone(),
+            import: args.import.clone(),
             zone: args.time_zone.clone(),
             as_of_now: args.as_of_now,
         };
@@ -335,6 +351,9 @@ fn report(
         for reason in &totals.reasons {
             text.push_str(&format!("  rejected {}\n", printable(reason)));
         }
+        for repair in &totals.repaired {
+            text.push_str(&format!("  counted in part: {}\n", printable(repair)));
+        }
         return print_text(&text);
     }
     let fields = [
@@ -354,11 +373,15 @@ fn report(
     if format == Format::Csv {
         let mut table = crate::output::Table::new(fields.iter().map(|(name, _)| *name));
         table.row(fields.into_iter().map(|(_, value)| value).collect());
+        for repair in &totals.repaired {
+            crate::client::report(format_args!("counted in part: {}", printable(repair)));
+        }
         return table.print(format);
     }
     let mut object: serde_json::Map<_, _> =
         fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
     object.insert("reasons".to_owned(), json!(totals.reasons));
+    object.insert("repaired".to_owned(), json!(totals.repaired));
     if is_by_text && totals.duplicates > 0 {
         object.insert("new_in_lines".to_owned(), json!(again.places()));
     }

@@ -19,6 +19,8 @@ const BATCH_BYTES_MAX: usize = 6 << 20;
 /// Longer lines are not sent, because no node accepts an event of that size.
 const LINE_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES: usize = 256 << 10;
+/// The window of `zstd --long=31`, which is 2 GiB.
+const ZSTD_WINDOW_BITS_MAX: u32 = 31;
 
 /// How much of the file on disk has been read, in bytes.
 pub type BytesRead = Arc<AtomicU64>;
@@ -56,21 +58,34 @@ pub fn open(path: &Path) -> Result<OpenFile, CliError> {
         (Box::new(std::io::stdin()), None)
     } else {
         let file = File::open(path).map_err(fail)?;
-        let size = file.metadata().map_err(fail)?.len();
-        (Box::new(file), Some(size))
+        let about = file.metadata().map_err(fail)?;
+        (Box::new(file), about.is_file().then_some(about.len()))
     };
     let mut reader =
         BufReader::with_capacity(READ_BYTES, Counted { inner: raw, read: read.clone() });
     let start = reader.fill_buf().map_err(fail)?;
-    let text: Box<dyn BufRead + Send> = if start.starts_with(&[0x1f, 0x8b]) {
-        Box::new(BufReader::with_capacity(READ_BYTES, flate2::bufread::MultiGzDecoder::new(reader)))
-    } else if start.starts_with(&[0x28, 0xb5, 0x2f, 0xfd]) {
-        Box::new(BufReader::with_capacity(
+    let unpack = |program: &str| {
+        let path = path.display();
+        Err(CliError::Usage(format!(
+            "{path} is compressed with {program}: pipe it in, as in `{program} -dc FILE | \
+             tallymesh … -`"
+        )))
+    };
+    let text: Box<dyn BufRead + Send> = match start {
+        [0x1f, 0x8b, ..] => Box::new(BufReader::with_capacity(
             READ_BYTES,
-            zstd::stream::read::Decoder::with_buffer(reader).map_err(fail)?,
-        ))
-    } else {
-        Box::new(reader)
+            flate2::bufread::MultiGzDecoder::new(reader),
+        )),
+        // `pzstd` begins with a frame that is to be skipped.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            let mut text = zstd::stream::read::Decoder::with_buffer(reader).map_err(fail)?;
+            text.window_log_max(ZSTD_WINDOW_BITS_MAX).map_err(fail)?;
+            Box::new(BufReader::with_capacity(READ_BYTES, text))
+        }
+        [b'B', b'Z', b'h', b'1'..=b'9', ..] => return unpack("bzip2"),
+        [0xfd, b'7', b'z', b'X', b'Z', ..] => return unpack("xz"),
+        [0x04, 0x22, 0x4d, 0x18, ..] => return unpack("lz4"),
+        _ => Box::new(reader),
     };
     Ok(OpenFile { text, read, size_bytes })
 }
@@ -88,6 +103,8 @@ pub struct Batches<R> {
     /// Number of events sent so far; `None` if the first batches need not be small.
     sent: Option<u64>,
     lines: Lines,
+    /// What ended the file. It is reported after the lines before it have been sent.
+    failure: Option<CliError>,
     pub counts: Arc<LineCounts>,
 }
 
@@ -101,6 +118,8 @@ pub struct LineCounts {
     /// Lines without an id. One is derived from their text, so that they are not counted twice if
     /// the file is sent again.
     pub by_text: AtomicU64,
+    /// Lines whose own import label takes precedence over that of the import.
+    pub with_other_label: AtomicU64,
 }
 
 impl<R: BufRead> Batches<R> {
@@ -117,6 +136,7 @@ impl<R: BufRead> Batches<R> {
             pending_line: 0,
             sent: None,
             lines: Lines::new(fields),
+            failure: None,
             counts: Arc::default(),
         }
     }
@@ -136,6 +156,25 @@ impl<R: BufRead> Batches<R> {
         let mut body = std::mem::take(&mut self.pending);
         let mut numbers: Vec<u64> =
             (!body.is_empty()).then_some(self.pending_line).into_iter().collect();
+        if self.failure.is_none() {
+            self.failure = self.fill(&mut body, &mut numbers).err();
+        }
+        self.counts.by_text.store(self.lines.known_by_text(), Ordering::Relaxed);
+        self.counts.with_other_label.store(self.lines.with_other_label, Ordering::Relaxed);
+        let events = numbers.len() as u64;
+        if events == 0 {
+            return self.failure.take().map_or(Ok(None), Err);
+        }
+        self.left -= events;
+        self.sent = self.sent.map(|sent| sent + events);
+        // The node derives ids from the key for lines that this program cannot parse but a newer
+        // node can.
+        let key = format!("seed-{:032x}", key_hash(&body));
+        Ok(Some(Batch::new(body, events).with_idempotency_key(key).of_lines(numbers)))
+    }
+
+    /// Adds lines to a batch, and their numbers, until it is full or the file ends.
+    fn fill(&mut self, body: &mut Vec<u8>, numbers: &mut Vec<u64>) -> Result<(), CliError> {
         let (mut line, mut made) = (Vec::new(), Vec::new());
         let events_max = self
             .sent
@@ -145,7 +184,7 @@ impl<R: BufRead> Batches<R> {
             line.clear();
             match self
                 .read_line(&mut line)
-                .map_err(|e| CliError::Failed(format!("reading line {}: {e}", self.line + 1)))?
+                .map_err(|e| CliError::Failed(format!("reading line {}: {e}", self.line)))?
             {
                 Line::End => break,
                 Line::TooLong => {
@@ -179,17 +218,7 @@ impl<R: BufRead> Batches<R> {
             body.push(b'\n');
             numbers.push(self.line);
         }
-        self.counts.by_text.store(self.lines.known_by_text(), Ordering::Relaxed);
-        let events = numbers.len() as u64;
-        if events == 0 {
-            return Ok(None);
-        }
-        self.left -= events;
-        self.sent = self.sent.map(|sent| sent + events);
-        // The node derives ids from the key for lines that this program cannot parse but a newer
-        // node can.
-        let key = format!("seed-{:032x}", key_hash(&body));
-        Ok(Some(Batch::new(body, events).with_idempotency_key(key).of_lines(numbers)))
+        Ok(())
     }
 
     fn read_line(&mut self, line: &mut Vec<u8>) -> std::io::Result<Line> {
@@ -273,6 +302,27 @@ mod tests {
         assert_eq!(sizes(batches(Cursor::new(text), 2, None)), [2, 1]);
         assert_eq!(sizes(batches(Cursor::new(text), 5, Some(2))), [2]);
         assert_eq!(sizes(batches(Cursor::new(""), 5, None)), [0u64; 0]);
+    }
+
+    #[test]
+    fn the_lines_before_a_failure_are_sent_first() {
+        let text = "{\"event\":\"a\"}\n".repeat(3) + r#"{"event":"a","date":"2026-01-01"}"#;
+        let mut batches = batches(Cursor::new(text), 9, None);
+        assert_eq!(batches.next_batch().expect("three are good").map(|of| of.events), Some(3));
+        assert!(batches.next_batch().is_err_and(|why| why.to_string().contains("line 4 ")));
+    }
+
+    #[test]
+    fn zstd_may_begin_with_a_skipped_frame_and_other_compressions_are_named() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let opened = |bytes: &[u8]| {
+            std::fs::write(dir.path().join("events"), bytes).expect("written");
+            open(&dir.path().join("events"))
+        };
+        let packed = zstd::encode_all(&b"{\"event\":\"a\"}\n{}"[..], 1).expect("packs");
+        let skipped = [&[0x50, 0x2a, 0x4d, 0x18, 1, 0, 0, 0, 7], &packed[..]].concat();
+        assert_eq!(sizes(batches(opened(&skipped).expect("opens").text, 9, None)), [2]);
+        assert!(opened(b"BZh91AY").is_err_and(|why| why.to_string().contains("bzip2 -dc")));
     }
 
     #[test]
@@ -368,6 +418,7 @@ mod tests {
             &bytes[..bytes.len() - 9],
         )));
         let mut batches = batches(reader, 10_000, None);
+        assert!(batches.next_batch().is_ok_and(|whole_lines| whole_lines.is_some()));
         assert!(batches.next_batch().is_err());
     }
 }

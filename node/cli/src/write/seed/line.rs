@@ -20,11 +20,18 @@ use crate::client::CliError;
 /// Maximum number of distinct lines without an id; each takes 9 to 18 bytes of memory.
 const LINES_KNOWN_MAX: usize = 50_000_000;
 
-/// The fields that hold an event's time and id.
+/// The names under which the node finds a time.
+const TIME_FIELDS: [&str; 5] =
+    ["timestamp", "@timestamp", "event_time", "event_timestamp", "occurred_at"];
+
+/// The fields that hold an event's time, id and user.
 #[derive(Clone, Debug, Default)]
 pub struct Fields {
     pub time: Option<String>,
     pub id: Option<String>,
+    pub user: Option<String>,
+    /// The label of the import.
+    pub import: Option<String>,
     /// Time zone of times without an offset.
     pub zone: Option<TimeZone>,
     /// Whether events without a time are counted at the current time, even if another field looks
@@ -46,11 +53,16 @@ pub struct Lines {
     known: KnownLines,
     /// Whether any line so far had the field that [`Fields::id`] names.
     has_seen_id: bool,
+    /// Whether any line so far had a user.
+    has_seen_user: bool,
+    /// How many lines so far had a label other than [`Fields::import`].
+    pub with_other_label: u64,
 }
 
 impl Lines {
     pub fn new(fields: Fields) -> Self {
-        Self { fields, known: KnownLines::default(), has_seen_id: false }
+        let known = KnownLines::default();
+        Self { fields, known, has_seen_id: false, has_seen_user: false, with_other_label: 0 }
     }
 
     /// How many lines so far had no id.
@@ -62,7 +74,7 @@ impl Lines {
     /// in its file.
     ///
     /// # Errors
-    /// The time or the id seems to be in a field that was not named, or there are too many lines
+    /// The time, the id or the user seems to be in a field that was not named, or there are too many lines
     /// without ids.
     pub fn make(
         &mut self,
@@ -81,15 +93,20 @@ impl Lines {
         let sanitized = if parse_event(text).is_err() { sanitize(text) } else { None };
         let plain = sanitized.as_ref().map_or(text, |sanitized| &sanitized.text);
         let mut more = String::new();
+        // In a CloudEvent, these attributes take precedence over our fields.
+        let has = |field: &str| plain.contains(field) && member(plain, field).is_some();
+        let is_cloud = has("specversion") && !has("event") && !has("event_name");
+        let (time_name, id_name) =
+            if is_cloud { ("time", "id") } else { ("timestamp", "event_id") };
+        let usual = || std::iter::once(time_name).chain(TIME_FIELDS).find(|field| has(field));
         let time_field =
-            self.fields.time.as_deref().or(self.fields.zone.as_ref().map(|_| "timestamp"));
+            self.fields.time.as_deref().or_else(|| self.fields.zone.as_ref().and_then(|_| usual()));
         if let Some(field) = time_field {
             match member(plain, field) {
                 Some(time) => more.push_str(&format!(
-                    ",\"timestamp\":{}",
+                    ",\"{time_name}\":{}",
                     in_zone(time, self.fields.zone.as_ref())
                 )),
-                None if self.fields.time.is_none() => {}
                 None if serde_json::from_str::<Object<'_>>(plain).is_ok() => {
                     return Ok(Prepared::WithoutTime);
                 }
@@ -98,7 +115,7 @@ impl Lines {
         }
         if let Some(field) = &self.fields.id {
             if let Some(id) = member(plain, field) {
-                more.push_str(&format!(",\"event_id\":{id}"));
+                more.push_str(&format!(",\"{id_name}\":{id}"));
                 self.has_seen_id = true;
             } else if !self.has_seen_id
                 && let Some(meant) = misnamed(plain, field)
@@ -108,6 +125,15 @@ impl Lines {
                     "line {number} has no `{field}`: did you mean `--id-field {meant}`?"
                 )));
             }
+        }
+        if let Some(user) = self.fields.user.as_ref().and_then(|field| member(plain, field)) {
+            more.push_str(&format!(",\"user_id\":{user}"));
+        }
+        if let Some(import) = self.fields.import.as_ref().filter(|_| plain.contains("import_label"))
+        {
+            let own = member(plain, "properties.import_label").or(member(plain, "import_label"));
+            self.with_other_label +=
+                u64::from(own.is_some_and(|own| own.trim_matches('"') != import));
         }
         let with_more = if more.is_empty() {
             String::new()
@@ -130,6 +156,10 @@ impl Lines {
                  `--time-field {field}`, or `--as-of-now` to count events without a time as of now"
             )));
         }
+        self.has_seen_user |= event.user_id.is_some();
+        if !self.has_seen_user {
+            ask_about_user(number, plain, self.fields.user.as_deref())?;
+        }
         if event.event_id.is_none() {
             more.push_str(&format!(",\"event_id\":\"{}\"", self.known.id(line)?));
         }
@@ -137,6 +167,28 @@ impl Lines {
         out.extend_from_slice(more.as_bytes());
         out.push(b'}');
         Ok(Prepared::Ready)
+    }
+}
+
+/// Refuses a line without a user if it names one as other products do, or nearly as `named`. It
+/// would count for nobody, and a second run would be taken for duplicates.
+fn ask_about_user(number: u64, line: &str, named: Option<&str>) -> Result<(), CliError> {
+    if let Some(field) = named {
+        let Some(meant) = misnamed(line, field).filter(|_| field != "user_id") else {
+            return Ok(());
+        };
+        let hint = format!("line {number} has no `{field}`: did you mean `--user-field {meant}`?");
+        return if meant == field { Ok(()) } else { Err(CliError::Usage(hint)) };
+    }
+    // Searching is much cheaper than parsing.
+    let known = [("userId", "user_id"), ("userID", "user_id"), ("distinct_id", "distinct_id")];
+    let mut found = known.into_iter().filter(|(name, _)| line.contains(name));
+    match found.find_map(|(_, plain)| misnamed(line, plain)) {
+        None => Ok(()),
+        Some(meant) => Err(CliError::Usage(format!(
+            "line {number} has no `user_id`, but `{meant}` looks like one: add `--user-field \
+             {meant}`, or `--user-field user_id` to count such events without a user"
+        ))),
     }
 }
 
@@ -318,6 +370,45 @@ mod tests {
             (event.timestamp_ms, event.event_id.map(|id| id.len())),
             (Some(1_767_268_800_000), Some(32))
         );
+    }
+
+    #[test]
+    fn named_fields_take_precedence_over_the_envelope_of_a_cloud_event() {
+        let (time, id) = (Some("data.at".to_owned()), Some("data.order".to_owned()));
+        let line = r#"{"specversion":"1.0","type":"a","source":"s","id":"1",
+            "time":"2025-03-01T00:00:00Z","data":{"at":1767268800,"order":"7"}}"#;
+        let sent = made(Fields { time, id, ..Fields::default() }, &[line]);
+        let event = parse_event(&sent[0]).expect("valid");
+        assert_eq!(event.timestamp_ms, Some(1_767_268_800_000));
+        assert_eq!(event.event_id.as_deref(), Some("s\n7"));
+    }
+
+    #[test]
+    fn a_user_under_another_name_is_asked_about() {
+        for (line, field) in [
+            (r#"{"event":"a","userId":"ada"}"#, "userId"),
+            (r#"{"event":"a","properties":{"distinct_id":"ada"}}"#, "properties.distinct_id"),
+        ] {
+            for user in [None, Some(field.to_uppercase().replace("PROPERTIES.", ""))] {
+                let mut lines = Lines::new(Fields { user, ..Fields::default() });
+                let asked = lines.make(1, line.as_bytes(), &mut Vec::new()).expect_err(line);
+                assert!(asked.to_string().contains(&format!("--user-field {field}")), "{asked}");
+            }
+            for (field, user) in [(field, Some("ada")), ("user_id", None)] {
+                let sent =
+                    made(Fields { user: Some(field.to_owned()), ..Fields::default() }, &[line]);
+                assert_eq!(parse_event(&sent[0]).expect("valid").user_id.as_deref(), user);
+            }
+        }
+    }
+
+    #[test]
+    fn the_zone_applies_to_every_name_of_the_time() {
+        for field in TIME_FIELDS {
+            let line = format!(r#"{{"event":"a","{field}":"2026-01-01 12:00:00"}}"#);
+            let sent = made(Fields { zone: Some(TimeZone::UTC), ..Fields::default() }, &[&line]);
+            assert_eq!(parse_event(&sent[0]).expect(field).timestamp_ms, Some(1_767_268_800_000));
+        }
     }
 
     #[test]

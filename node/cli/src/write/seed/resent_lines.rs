@@ -85,7 +85,8 @@ impl ResentLines {
             summary.push_str(
                 "\n  A new line among old ones may have been changed, and then its old version \
                  still counts, too. With `--id-field`, lines\n  are identified by a field that \
-                 does not change, and only their first version counts",
+                 does not change, and only their first version counts\n  (unless the event's \
+                 name, source, device or country has changed)",
             );
         }
         Some(summary)
