@@ -199,7 +199,7 @@ impl Channel {
     /// that server vouches for whatever address it is given.
     pub fn borrows_sender(&self, own: DefaultMail<'_>, tenant: &Tenant) -> bool {
         let Self::Email { server, from, .. } = self else { return false };
-        let uses_own_server = server.0.is_empty() && !own.server.is_empty();
+        let uses_own_server = !own.server.is_empty() && ["", own.server].contains(&&*server.0);
         uses_own_server && !from.is_empty() && from != own.from && *tenant != Tenant::default()
     }
 

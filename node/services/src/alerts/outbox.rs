@@ -29,6 +29,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const LAST_MESSAGES_TIME_MAX: Duration = Duration::from_secs(2);
 /// How often the claim on a message is renewed while a slow channel works on it.
 const RENEW_EVERY: Duration = Duration::from_millis(TAKEN_MS as u64 / 3);
+/// The longest pause between attempts for recipients who were put off.
+const PUT_OFF_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// With this many messages of a tenant waiting, failing channels lose their oldest ones. A full
 /// outbox would keep all of the tenant's rules from firing.
 const CROWDED_FROM: usize = WAITING_MAX / 4 * 3;
@@ -43,15 +45,17 @@ struct Backoffs(HashMap<ChannelKey, Backoff>);
 struct Backoff {
     since: Instant,
     pause: Duration,
-    /// What the pause would be if the channel had not asked for one.
+    /// Whether the channel has asked for this pause.
+    is_asked: bool,
+    /// What the pause would be otherwise.
     usual: Duration,
 }
 
 impl Backoffs {
-    /// Only attempts make room, so a crowded channel does not get long pauses.
+    /// Only attempts make room, so a crowded channel only gets the pauses that it asks for.
     fn is_due(&self, channel: &ChannelKey, is_crowded: bool) -> bool {
-        self.0.get(channel).is_none_or(|Backoff { since, pause, .. }| {
-            since.elapsed() >= if is_crowded { CHANNEL_PAUSE } else { *pause }
+        self.0.get(channel).is_none_or(|Backoff { since, pause, is_asked, .. }| {
+            since.elapsed() >= if is_crowded && !is_asked { CHANNEL_PAUSE } else { *pause }
         })
     }
 
@@ -65,7 +69,8 @@ impl Backoffs {
         let factor = if asked.is_some() { 1 } else { 2 };
         let usual = last.map_or(CHANNEL_PAUSE, |last| (last.usual * factor).min(CHANNEL_PAUSE_MAX));
         let pause = asked.unwrap_or(usual).clamp(CHANNEL_PAUSE, CHANNEL_PAUSE_MAX);
-        self.0.insert(channel, Backoff { since: Instant::now(), pause, usual });
+        let (since, is_asked) = (Instant::now(), asked.is_some());
+        self.0.insert(channel, Backoff { since, pause, is_asked, usual });
     }
 }
 
@@ -84,6 +89,18 @@ struct Attempts {
     failed: u32,
     /// Whether one of them got no answer.
     may_have_arrived: bool,
+    /// When to try again for the recipients who were put off. Nothing else waits for them.
+    put_off_until: Option<Instant>,
+}
+
+/// A message that is about to be tried.
+struct Turn {
+    id: String,
+    intent: Arc<Intent>,
+    /// See [`Queue::is_crowded`].
+    is_crowded: bool,
+    /// Whether it is known that a later message of its rule waits.
+    is_followed: bool,
 }
 
 /// The messages that wait for one channel, oldest first.
@@ -97,17 +114,26 @@ struct Queue<'a> {
 impl Queue<'_> {
     /// The message to try next. Those of one rule stay in order, but one that the channel keeps
     /// failing on does not hold up other rules.
-    fn next(&self, attempts: &HashMap<String, Attempts>) -> Option<(String, Arc<Intent>)> {
-        let failed = |id: &String| attempts.get(id).map_or(0, |attempts| attempts.failed);
-        let mut next = self.messages.first()?;
-        if !self.is_crowded && failed(next.0) > 0 {
-            let mut rules = HashSet::new();
-            let rule = |intent: &Intent| serde_json::from_str::<Message>(&intent.body).ok();
-            let oldest = (self.messages.iter())
-                .filter(|(_, intent)| rules.insert(rule(intent).map(|message| message.rule)));
-            next = oldest.min_by_key(|(id, _)| failed(id))?;
+    fn next(&self, attempts: &HashMap<String, Attempts>) -> Option<Turn> {
+        let of = |id: &String| attempts.get(id).copied().unwrap_or_default();
+        let (mut next, mut is_followed) = (self.messages.first()?, false);
+        if !self.is_crowded && of(next.0).failed > 0 {
+            // The oldest message of each rule, and whether it is followed.
+            let (mut places, mut oldest) = (HashMap::new(), Vec::new());
+            for message in &self.messages {
+                let rule = serde_json::from_str::<Message>(&message.1.body).ok().map(|it| it.rule);
+                let place = *places.entry(rule).or_insert(oldest.len());
+                match oldest.get_mut(place) {
+                    None => oldest.push((message, false)),
+                    Some((_, is_followed)) => *is_followed = true,
+                }
+            }
+            let is_due = |id| of(id).put_off_until.is_none_or(|until| until <= Instant::now());
+            oldest.retain(|((id, _), is_followed)| *is_followed || is_due(id));
+            (next, is_followed) = oldest.into_iter().min_by_key(|((id, _), _)| of(id).failed)?;
         }
-        Some((next.0.clone(), next.1.clone()))
+        let (id, intent) = (next.0.clone(), next.1.clone());
+        Some(Turn { id, intent, is_crowded: self.is_crowded, is_followed })
     }
 }
 
@@ -145,15 +171,14 @@ pub async fn run(app: Arc<App>, mut context: Context) {
                 let document = state.documents.get(tenant.as_str(), CHANNELS, name);
                 let version = document.map_or(0, |channel| channel.newest.version);
                 let (app, channel) = (&*app, (tenant.clone(), name.to_owned(), version));
-                let (key, is_last) = ((tenant.clone(), name.to_owned()), queue.is_crowded);
-                if backoffs.is_due(&channel, is_last)
+                let key = (tenant.clone(), name.to_owned());
+                if backoffs.is_due(&channel, queue.is_crowded)
                     && !busy.contains(&key)
-                    && let Some((id, intent)) = queue.next(&me.attempts.lock())
+                    && let Some(turn) = queue.next(&me.attempts.lock())
                 {
                     busy.insert(key);
-                    under_way.push(async move {
-                        (channel, send_one(app, notifier, me, (&id, &intent), is_last).await)
-                    });
+                    under_way
+                        .push(async move { (channel, send_one(app, notifier, me, &turn).await) });
                 }
             }
         }
@@ -210,15 +235,13 @@ fn queues(outbox: &BTreeMap<String, Arc<Intent>>) -> BTreeMap<(&Tenant, &str), Q
     queues
 }
 
-/// Sends one message. Returns `None` if the message is finished with, or `Some` if it must be
-/// retried; the inner value is the pause before the retry, if a specific one is needed. With
-/// `is_last`, a failure is final.
+/// Sends one message. Returns `None` if the channel is ready for another, or `Some` if it needs a
+/// pause; the inner value is its length, if a specific one is needed.
 async fn send_one(
     app: &App,
     notifier: &Notifier,
     me: &Sender,
-    (id, intent): (&str, &Intent),
-    is_last: bool,
+    Turn { id, intent, is_crowded, is_followed }: &Turn,
 ) -> Option<Option<Duration>> {
     let decide = |change: AlertsChange| app.router.decide(MetaCommand::Alerts(change));
     let take = |failed: Option<String>| {
@@ -251,10 +274,13 @@ async fn send_one(
         delivered = deliver(app, notifier, intent, is_in_doubt) => delivered,
         never = renew => never,
     };
+    let is_old = asked_ms - intent.at_ms >= CHANNEL_TRY_TIME_MIN.as_millis() as i64;
     let failure = match delivered {
         Ok(()) => None,
         Err(DeliveryError::Permanent(why)) => Some(why),
-        Err(error) if is_last => {
+        Err(DeliveryError::InPart(why)) if *is_followed || *is_crowded => Some(why),
+        // A channel that names a pause is only busy, and gets time to catch up.
+        Err(error) if *is_crowded && (error.pause().is_none() || is_old) => {
             Some(format!("too many messages were waiting, and {}", error.why()))
         }
         Err(error) if !me.gives_up(app, intent) => {
@@ -265,16 +291,20 @@ async fn send_one(
                 why,
                 "cannot deliver an alert message; retrying"
             );
+            let is_in_part = matches!(error, DeliveryError::InPart(_));
             {
                 let mut all = me.attempts.lock();
                 let attempts = all.entry(id.to_owned()).or_default();
+                let pause = CHANNEL_PAUSE.saturating_mul(2_u32.saturating_pow(attempts.failed));
+                attempts.put_off_until =
+                    is_in_part.then(|| Instant::now() + pause.min(PUT_OFF_PAUSE_MAX));
                 attempts.failed += 1;
                 attempts.may_have_arrived |= matches!(error, DeliveryError::Unanswered(_));
             }
             // Records the error, which is shown with the incident. If this fails, the next attempt
             // records it.
             let _ = take(Some(why.to_owned())).await;
-            return Some(error.pause());
+            return (!is_in_part).then(|| error.pause());
         }
         Err(failure) => Some(failure.why().to_owned()),
     };

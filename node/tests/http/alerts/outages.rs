@@ -120,13 +120,19 @@ async fn a_recipient_who_was_put_off_gets_the_mail_later_and_the_others_only_onc
     let (node, receiver) = (node().await, Receiver::new().await);
     let server = format!("smtp://{}", receiver.0.local_addr().expect("bound"));
     let to = ["lead@a.example", "late@a.example", "gone@a.example"];
-    let channel = |from| json!({"kind": "email", "server": server, "from": from, "to": to});
-    assert!(node.put_json("/v1/channels/ops", &channel("a@a.example")).await.is_ok());
+    let channel = json!({"kind": "email", "server": server, "from": "a@a.example", "to": to});
+    assert!(node.put_json("/v1/channels/ops", &channel).await.is_ok());
     save(&node, "disk", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
     assert!(receiver.next_mail_but_for("late@").await.contains("DATA"));
-    // A change of the channel ends the pause.
-    assert!(node.put_json("/v1/channels/ops", &channel("b@a.example")).await.is_ok());
     let second = receiver.next_mail().await;
     assert!(second.contains("RCPT TO:<late@") && second.contains("DATA"), "{second}");
     assert!(!second.contains("RCPT TO:<lead@"), "{second}");
+
+    // One whose mailbox stays full does not keep the end of an incident from the others.
+    save(&node, "full", json!({"fleet": "disk_free < 100%", "to": "ops"})).await;
+    assert!(receiver.next_mail_but_for("late@").await.contains("Alert: full"));
+    assert!(answer(node.request(Method::DELETE, "/v1/alerts/full")).await.is_ok());
+    let is_over =
+        async { while !receiver.next_mail_but_for("late@").await.contains("full is over") {} };
+    in_time("the end", is_over).await;
 }

@@ -33,6 +33,8 @@ pub enum DeliveryError {
     Retryable { why: String, after: Option<Duration> },
     /// Worth another attempt, although the message may have arrived.
     Unanswered(String),
+    /// Some recipients have the message, and the others were put off.
+    InPart(String),
     /// A retry would be refused as well.
     Permanent(String),
 }
@@ -45,7 +47,10 @@ impl DeliveryError {
 
     pub fn why(&self) -> &str {
         match self {
-            Self::Retryable { why, .. } | Self::Unanswered(why) | Self::Permanent(why) => why,
+            Self::Retryable { why, .. }
+            | Self::Unanswered(why)
+            | Self::InPart(why)
+            | Self::Permanent(why) => why,
         }
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use super::cut;
 use crate::config::mail::{Server, mailbox};
-use crate::limits::{CHANNEL_ANSWER_BYTES_MAX, CHANNEL_TIMEOUT};
+use crate::limits::{CHANNEL_ANSWER_BYTES_MAX, CHANNEL_GIVE_UP_AFTER_MS, CHANNEL_TIMEOUT};
 
 use super::destination::{DeliveryError, addresses, is_public};
 pub use email::Email;
@@ -30,10 +30,11 @@ const GOODBYE_MAX: Duration = Duration::from_secs(1);
 /// How long the server may take to accept the text. Many scan it first, and deliver it even if the
 /// sender has stopped waiting.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
-/// How long, and how often, recipients who were put off are tried again once others have the mail.
-/// That outlasts greylisting, while later messages of the rule wait.
+/// How long recipients who were put off are tried again once others have the mail. That outlasts
+/// greylisting.
 const PUT_OFF_TIME_MAX: Duration = Duration::from_secs(15 * 60);
-const PUT_OFF_PAUSE: Duration = Duration::from_secs(20);
+/// How long it is remembered who has a mail: longer than any message is retried.
+const SERVED_TIME_MAX: Duration = Duration::from_millis(2 * CHANNEL_GIVE_UP_AFTER_MS as u64);
 
 const HOW_TO_TRUST: &str = "for certificates of your own, add their CA to the node's system, or \
                             to the file that SSL_CERT_FILE names in its environment";
@@ -50,7 +51,7 @@ impl Served {
     /// Adds recipients who have a mail, and returns whether the others are still worth waiting for.
     fn add(&self, email: &Email, who: Vec<Address>) -> bool {
         let mut all = self.0.lock();
-        all.retain(|_, (since, _)| since.elapsed() < 2 * PUT_OFF_TIME_MAX);
+        all.retain(|_, (since, _)| since.elapsed() < SERVED_TIME_MAX);
         let (since, known) = all.entry(email.id.clone()).or_insert((Instant::now(), Vec::new()));
         known.extend(who);
         since.elapsed() < PUT_OFF_TIME_MAX
@@ -118,7 +119,7 @@ pub async fn deliver(
     } else {
         let why = format!("not all recipients were accepted; {refused} was refused");
         match are_put_off && served.add(email, accepted) {
-            true => DeliveryError::Retryable { why, after: Some(PUT_OFF_PAUSE) },
+            true => DeliveryError::InPart(why),
             false => DeliveryError::Permanent(why),
         }
     })

@@ -50,10 +50,12 @@ pub fn body(message: &Message, about: About<'_>) -> Value {
             .to_ms
             .map(|to_ms| format!(" until {}", rfc3339(to_ms)))
             .unwrap_or_default();
-        lines.push(format!(
-            "since {since}{until}; it is an incident when `{}`",
-            plain(&message.when)
-        ));
+        // A rule that was removed has no condition.
+        let when = match message.when.as_str() {
+            "" => String::new(),
+            when => format!("; it is an incident when `{}`", plain(when)),
+        };
+        lines.push(format!("since {since}{until}{when}"));
     }
     if !message.description.is_empty() {
         lines.push(plain(&message.description));

@@ -256,6 +256,7 @@ fn only_operators_choose_the_sender_for_the_mail_server_of_the_cluster() {
         }
     };
     assert_eq!(sender("", Tenant::new("acme")), "own@a.example");
+    assert_eq!(sender(own.server, Tenant::new("acme")), "own@a.example");
     assert_eq!(sender("", Tenant::default()), "billing@a.example");
     assert_eq!(sender("smtp://acme.example", Tenant::new("acme")), "billing@a.example");
 }
