@@ -3,6 +3,7 @@
 
 pub mod sender;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -227,7 +228,7 @@ impl Client {
             }
         };
         let base = base.trim_end_matches('/').to_owned();
-        reqwest::Url::parse(&base)
+        let url = reqwest::Url::parse(&base)
             .map_err(|e| CliError::Usage(format!("--url {}: {e}", server.url)))?;
         let mut headers = HeaderMap::new();
         if let Some(key) = server.key.read()? {
@@ -241,6 +242,10 @@ impl Client {
             .connect_timeout(CONNECT_TIMEOUT)
             .default_headers(headers)
             .user_agent(concat!("tallymesh/", env!("CARGO_PKG_VERSION")));
+        // `HTTP_PROXY` is often set for a node's bucket, and a proxy cannot reach this machine.
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let http = if is_local { http.no_proxy() } else { http };
         let http = match &server.ca {
             Some(path) => {
                 let certificates = Certificate::from_pem_bundle(&read("--ca", path)?);

@@ -263,10 +263,20 @@ impl Config {
         )?;
         between("http.body_timeout", self.http.body_timeout, Period::ms(100), Period::hours(1))?;
         for origin in &self.http.cors_origins {
-            if origin != "*" && http::HeaderValue::from_str(origin).is_err() {
+            // Origins are compared as browsers write them: no path, no pattern, lower case.
+            let is_origin = origin.split_once("://").is_some_and(|(scheme, host)| {
+                let is_odd = |c: char| matches!(c, '/' | '*' | '?') || c.is_uppercase();
+                // Apps and extensions have schemes with rules of their own.
+                !scheme.starts_with("http") || !(host.is_empty() || host.contains(is_odd))
+            });
+            let is_origin = is_origin && http::HeaderValue::from_str(origin).is_ok();
+            if !is_origin && !["*", "null"].contains(&origin.as_str()) {
                 return invalid(
                     "http.cors_origins",
-                    format!("`{origin}` is not an origin; write \"*\" or \"https://example.com\""),
+                    format!(
+                        "`{origin}` is not an origin; write \"*\" or \"https://example.com\", \
+                         without a path or a pattern"
+                    ),
                 );
             }
         }
@@ -384,7 +394,15 @@ impl Config {
         }
         between("live.interval", self.live.interval, Period::ms(10), Period::minutes(1))?;
         between("live.heartbeat", self.live.heartbeat, Period::ms(100), Period::minutes(10))?;
-        if tracing_subscriber::EnvFilter::try_new(&self.logs.level).is_err() {
+        // The filter would take any other word for the name of a module, and log nothing else.
+        let is_typo = |part: &str| {
+            !part.contains(['=', '_', ':', '['])
+                && !part.starts_with("tallymesh")
+                && part.trim().parse::<tracing_subscriber::filter::LevelFilter>().is_err()
+        };
+        if tracing_subscriber::EnvFilter::try_new(&self.logs.level).is_err()
+            || self.logs.level.split(',').all(is_typo)
+        {
             return invalid(
                 "logs.level",
                 format!(

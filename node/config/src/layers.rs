@@ -32,8 +32,11 @@ pub struct Sources {
 impl Sources {
     /// Creates sources that contain only this process's environment variables.
     pub fn from_environment() -> Self {
+        // `vars` would panic at a variable of another program that is not UTF-8.
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
         Self {
-            env: std::env::vars().filter(|(name, _)| name.starts_with(ENV_PREFIX)).collect(),
+            env: all.filter(|(name, _)| name.starts_with(ENV_PREFIX)).collect(),
             ..Self::default()
         }
     }
@@ -84,9 +87,15 @@ fn overlay(lower: &mut Table, upper: Table) {
 fn read_file(path: &Path) -> Result<Table, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-    text.parse().map_err(|e: toml::de::Error| ConfigError::Syntax {
-        origin: path.display().to_string(),
-        detail: e.to_string(),
+    text.parse().map_err(|e: toml::de::Error| {
+        // The library's own text quotes the line, which may have a secret.
+        let before = e.span().and_then(|span| text.get(..span.start));
+        let place = before.map(|before| {
+            let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
+            format!("line {}, column {column}: ", before.matches('\n').count() + 1)
+        });
+        let detail = format!("{}{}", place.unwrap_or_default(), e.message());
+        ConfigError::Syntax { origin: path.display().to_string(), detail }
     })
 }
 

@@ -142,6 +142,10 @@ fn impossible_values_are_refused_with_the_key_and_the_way_out() {
         ("cache.jitter=2m", "cache.jitter", "1m"),
         ("query.concurrency=0", "query.concurrency", "at least 1"),
         ("logs.level=a=b=c", "logs.level", "warn"),
+        ("logs.level=warning", "logs.level", "warn"),
+        ("http.cors_origins=[\"https://a.example/\"]", "http.cors_origins", "without a path"),
+        ("http.cors_origins=[\"https://*.example\"]", "http.cors_origins", "or a pattern"),
+        ("http.cors_origins=[\"a.example\"]", "http.cors_origins", "https://"),
         ("disk.readonly_below_percent=90", "disk.readonly_below_percent", "0 to 50"),
         ("cardinality.keys_per_metric=0", "cardinality.keys_per_metric", "at least 1"),
         ("cardinality.metrics={page_view=2000000}", "cardinality.keys", "at least 2000000"),
@@ -152,6 +156,21 @@ fn impossible_values_are_refused_with_the_key_and_the_way_out() {
             message.contains(&format!("`{key}`")) && message.contains(hint),
             "{assignment}: {message}"
         );
+    }
+}
+
+#[test]
+fn errors_in_a_file_do_not_repeat_its_secrets() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("cluster.toml");
+    for (text, place) in [
+        ("[auth]\nadmin_key = secret4711", "line 2, column 13"),
+        ("[peer]\ncookie = 47114711", "peer.cookie"),
+    ] {
+        std::fs::write(&file, text).expect("written");
+        let loaded = Config::load(&Sources { file: Some(file.clone()), ..Sources::default() });
+        let message = loaded.expect_err(text).to_string().replace(&file.display().to_string(), "");
+        assert!(message.contains(place) && !message.contains("4711"), "{message}");
     }
 }
 

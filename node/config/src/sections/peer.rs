@@ -56,9 +56,17 @@ impl Default for Peer {
 }
 
 /// A text that `Debug` does not print.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
+
+impl<'de> Deserialize<'de> for Secret {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // The usual error would quote the value.
+        let refused = |_| serde::de::Error::custom("expected a string: put the secret in quotes");
+        String::deserialize(deserializer).map(Self).map_err(refused)
+    }
+}
 
 impl From<String> for Secret {
     fn from(text: String) -> Self {
