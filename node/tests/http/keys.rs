@@ -131,6 +131,19 @@ async fn key_of_the_process_itself_works_before_and_after_there_are_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_large_request_without_a_key_is_refused_without_breaking_its_connection() {
+    let (node, _) = keyed().await;
+    let mut stream = TcpStream::connect(node.node().address()).await.expect("connects");
+    let body = " ".repeat(7 << 20);
+    let head = format!("POST /v1/events HTTP/1.1\r\nhost: a\r\ncontent-length: {}", body.len());
+    let next = "GET /live HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    stream.write_all(format!("{head}\r\n\r\n{body}{next}").as_bytes()).await.expect("is read");
+    let mut said = String::new();
+    in_time("the answers", stream.read_to_string(&mut said)).await.expect("answered");
+    assert!(said.starts_with("HTTP/1.1 401") && said.contains("HTTP/1.1 200"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn admin_keys_that_are_revoked_at_the_same_moment_leave_one() {
     let (node, mut admin) = keyed().await;
     made(&node, &admin, json!({"scopes": ["query"]})).await;

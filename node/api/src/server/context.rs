@@ -90,8 +90,10 @@ fn authenticate(app: &AppState, request: &Request, access: Access) -> Result<Cal
 /// Responds with a problem. Reads the rest of the body first, because closing the connection while
 /// the client is still sending would break it before the client reads the response.
 async fn refuse(app: &AppState, request: Request, problem: Problem) -> Response {
-    discard(&mut request.into_body(), SMALL_BODY_BYTES_MAX, app.config.http.body_rate_min_busy.0)
-        .await;
+    // A proxy takes a broken connection for a node that is down, so this is as much as it may send.
+    let bytes_max = app.config.ingest.encoded_bytes_max.as_usize().saturating_mul(2);
+    let bytes_max = bytes_max.max(SMALL_BODY_BYTES_MAX);
+    discard(&mut request.into_body(), bytes_max, app.config.http.body_rate_min_busy.0).await;
     HttpProblem::from(problem).into_response()
 }
 

@@ -14,8 +14,11 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
+use tokio_rustls::rustls::pki_types::UnixTime;
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::{CertificateError, Error, RootCertStore, ServerConfig};
 use tokio_rustls::server::TlsStream;
 
 use super::refusal::answer;
@@ -63,7 +66,7 @@ impl ClientTls {
         if fingerprints == state.fingerprints || state.refused.as_ref() == Some(&fingerprints) {
             return;
         }
-        match acceptor(&self.cert, &self.key) {
+        match refuse_expired(&self.cert, &self.key).and_then(|()| acceptor(&self.cert, &self.key)) {
             Ok(acceptor) => {
                 tracing::info!(
                     certificate = %self.cert.display(),
@@ -86,9 +89,24 @@ impl ClientTls {
     }
 }
 
+/// Checks that a certificate has not expired. Who has signed it is for clients to judge.
+fn refuse_expired(cert: &std::path::Path, key: &std::path::Path) -> Result<(), TlsError> {
+    let chain = certificates(cert)?;
+    let Some(Ok(own)) = chain.first().map(ParsedCertificate::try_from) else { return Ok(()) };
+    // The dates are checked before an issuer is looked for.
+    let (nobody, now) = (RootCertStore::empty(), UnixTime::now());
+    match verify_server_cert_signed_by_trust_anchor(&own, &nobody, &[], now, &[]) {
+        Err(Error::InvalidCertificate(why @ CertificateError::ExpiredContext { .. })) => {
+            let (cert, key) = (cert.to_owned(), key.to_owned());
+            Err(TlsError::Library { cert, key, detail: why.to_string() })
+        }
+        _ => Ok(()),
+    }
+}
+
 fn acceptor(cert: &std::path::Path, key: &std::path::Path) -> Result<TlsAcceptor, TlsError> {
     let (chain, its_key) = (certificates(cert)?, private_key(key)?);
-    let unusable = |error: tokio_rustls::rustls::Error| TlsError::Library {
+    let unusable = |error: Error| TlsError::Library {
         cert: cert.to_owned(),
         key: key.to_owned(),
         detail: error.to_string(),
@@ -205,5 +223,50 @@ impl AsyncWrite for Wire {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         on_either!(self, stream => Pin::new(stream).poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use tallymesh_storage::clock::{Clock, SystemClock};
+
+    use super::*;
+    use crate::config::certs::CertsDir;
+
+    struct LongAgo;
+
+    impl Clock for LongAgo {
+        fn wall_ms(&self) -> i64 {
+            1_000_000_000_000
+        }
+
+        fn monotonic(&self) -> Duration {
+            Duration::ZERO
+        }
+    }
+
+    #[test]
+    fn an_expired_certificate_is_refused_and_changed_permissions_are_noticed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let issue = |name: &str, clock: &dyn Clock| {
+            let certs = CertsDir { dir: dir.path().join(name), days: 7, renew: false };
+            certs.create_missing(&["a".to_owned()], clock).expect("made").nodes.remove(0)
+        };
+        let (own, old) = (issue("own", &SystemClock::new()), issue("old", &LongAgo));
+        let [tls_cert, tls_key] = [&own.cert, &own.key].map(|path| path.display().to_string());
+        let tls = ClientTls::load(&config::Http { tls_cert, tls_key, ..config::Http::default() });
+        let tls = tls.expect("loads").expect("is configured");
+
+        let before = tls.state.lock().fingerprints.clone();
+        std::fs::set_permissions(&own.key, PermissionsExt::from_mode(0o640)).expect("changed");
+        tls.reload_if_changed();
+        assert_ne!(tls.state.lock().fingerprints, before);
+
+        std::fs::rename(old.key, own.key).expect("moved");
+        std::fs::rename(old.cert, own.cert).expect("moved");
+        tls.reload_if_changed();
+        assert!(tls.state.lock().refused.is_some());
     }
 }

@@ -60,12 +60,14 @@ pub enum TlsError {
     Library { cert: PathBuf, key: PathBuf, detail: String },
 }
 
-/// File metadata that changes when the file is written or replaced.
+/// File metadata that changes when the file is written, replaced, or made readable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileFingerprint {
     modified: Option<SystemTime>,
     bytes: u64,
     inode: u64,
+    /// Owner, group and permissions.
+    access: [u32; 3],
 }
 
 impl FileFingerprint {
@@ -76,6 +78,7 @@ impl FileFingerprint {
             modified: metadata.modified().ok(),
             bytes: metadata.len(),
             inode: metadata.ino(),
+            access: [metadata.uid(), metadata.gid(), metadata.mode()],
         })
     }
 }

@@ -204,7 +204,7 @@ fn key_of_basic(encoded: &str) -> Option<String> {
 }
 
 /// Whether the request came through a proxy. Most proxies add a header. nginx adds none by default,
-/// but uses HTTP/1.0, which clients have long abandoned.
+/// and only its older versions give themselves away by HTTP/1.0, which clients have long abandoned.
 fn is_proxied(head: &RequestHead<'_>) -> bool {
     head.version < Version::HTTP_11 || head.headers.keys().any(is_proxy_header)
 }
