@@ -65,6 +65,9 @@ for (const [name, path] of Object.entries(PAGES)) {
       await expect
         .poll(() => page.evaluate(() => document.documentElement.scrollWidth))
         .toBeLessThanOrEqual(width);
+      await expect(page.getByRole("link", { name: "Keys", exact: true })).toBeInViewport({
+        ratio: 1,
+      });
     }
   });
 }

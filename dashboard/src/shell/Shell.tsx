@@ -76,7 +76,7 @@ export function Shell() {
         </Link>
         <nav
           aria-label="Pages"
-          className="flex gap-1 overflow-x-auto max-xl:order-last max-xl:w-full xl:max-[1440px]:gap-0"
+          className="flex gap-1 overflow-x-auto max-xl:order-last max-xl:w-full sm:max-lg:flex-wrap xl:max-[1440px]:gap-0"
         >
           {PAGES.map(({ to, label, icon }) => (
             <Link
