@@ -2990,7 +2990,8 @@ export interface components {
             /** @enum {string} */
             kind: "pagerduty";
             /**
-             * @description URL of the API. For EU accounts, use `https://events.eu.pagerduty.com/v2/enqueue`.
+             * @description URL of the API. For EU accounts, use `https://events.eu.pagerduty.com/v2/enqueue`. If
+             *     an update omits it, it stays as it is.
              * @default https://events.pagerduty.com/v2/enqueue
              */
             url: string;
