@@ -65,9 +65,10 @@ for (const [name, path] of Object.entries(PAGES)) {
       await expect
         .poll(() => page.evaluate(() => document.documentElement.scrollWidth))
         .toBeLessThanOrEqual(width);
-      await expect(page.getByRole("link", { name: "Keys", exact: true })).toBeInViewport({
-        ratio: 1,
-      });
+      // A wall has no list of pages.
+      for (const pages of await page.locator("nav[aria-label=Pages]").all()) {
+        await expect(pages.getByRole("link").last()).toBeInViewport({ ratio: 1 });
+      }
     }
   });
 }
