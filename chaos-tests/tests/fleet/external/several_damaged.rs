@@ -100,15 +100,6 @@ async fn fleet_with_history() -> Result<Fleet> {
     let have_files = async || {
         let counts = fleet.nodes.iter().map(|node| node.history_files().map_or(0, |all| all.len()));
         let most = counts.max().unwrap_or_default();
-        if most < 3 {
-            // On a busy machine the same windows leave memory in fewer, larger files.
-            let from_ms = wall_ms() - 9 * DAY_MS;
-            let more = Value::from_iter((0..2_000).map(|n: i64| {
-                let ms = from_ms + n * DAY_MS / 250;
-                json!({"event": "more", "timestamp": ms, "source": n.to_string()})
-            }));
-            post(&fleet, 0, "/v1/events", &more).await.map_err(|why| why.to_string())?;
-        }
         (most >= 3).then_some(()).ok_or_else(|| format!("{most} files"))
     };
     fleet.until("history is in files", PATIENCE, have_files).await?;
