@@ -1,6 +1,7 @@
 //! Files are damaged on several replicas of a shard at once, or on all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
 use futures::FutureExt;
@@ -28,21 +29,25 @@ async fn post(fleet: &Fleet, node: usize, path: &str, body: &Value) -> Result<()
     Ok(())
 }
 
-/// Starts three replicas with an event of each person, spread over some days. No raw events are
-/// kept, which could stand in for what is damaged.
-async fn fleet_with_events(people: i64, settings: &[&str]) -> Result<Fleet> {
+/// Starts three replicas. No raw events are kept, which could stand in for what is damaged.
+async fn empty_fleet(settings: &[&str]) -> Result<Fleet> {
     let mut options = FleetOptions { shards: 1, ..options(3)? };
     let quick = ["retention.raw=0s", "windows.lateness=100ms", "windows.tick=100ms"];
     options.settings.extend(quick.iter().chain(settings).map(|setting| (*setting).to_owned()));
-    let (fleet, from_ms) = (Fleet::start(options).await?, wall_ms() - 9 * DAY_MS);
-    for first in (0..people).step_by(2_000) {
+    Fleet::start(options).await
+}
+
+/// Sends an event of each of these people. Those of `all` people are spread over some days.
+async fn send(fleet: &Fleet, people: Range<i64>, all: i64) -> Result<()> {
+    let from_ms = wall_ms() - 9 * DAY_MS;
+    for first in people.step_by(2_000) {
         let events = Value::from_iter((first..first + 2_000).map(|n| {
-            let (id, ms) = (n.to_string(), from_ms + n * 8 * DAY_MS / people);
+            let (id, ms) = (n.to_string(), from_ms + n * 8 * DAY_MS / all);
             json!({"event": "view", "event_id": id, "user_id": id, "timestamp": ms, "source": (n % 2_000).to_string()})
         }));
-        post(&fleet, 0, "/v1/events", &events).await?;
+        post(fleet, 0, "/v1/events", &events).await?;
     }
-    Ok(fleet)
+    Ok(())
 }
 
 async fn stop(fleet: &Fleet) -> Result<()> {
@@ -55,7 +60,8 @@ async fn start(fleet: &Fleet, nodes: &[usize]) -> Result<()> {
 
 /// Returns a stopped fleet in which these nodes have damaged journey rows.
 async fn fleet_with_damaged_rows(damaged: &[usize]) -> Result<Fleet> {
-    let fleet = fleet_with_events(PEOPLE, &[]).await?;
+    let fleet = empty_fleet(&[]).await?;
+    send(&fleet, 0..PEOPLE, PEOPLE).await?;
     let are_written = async || {
         for node in &fleet.nodes {
             let bytes = fleet.http.figure(node, "tallymesh_shard_journey_bytes").await.ok();
@@ -96,13 +102,17 @@ async fn until_audit_agrees(fleet: &Fleet) -> Result<()> {
 
 /// Returns a stopped fleet with at least three history files.
 async fn fleet_with_history() -> Result<Fleet> {
-    let fleet = fleet_with_events(2 * PEOPLE, &["lake.hot=1MiB", "retention.journeys=0s"]).await?;
-    let have_files = async || {
-        let counts = fleet.nodes.iter().map(|node| node.history_files().map_or(0, |all| all.len()));
-        let most = counts.max().unwrap_or_default();
-        (most >= 3).then_some(()).ok_or_else(|| format!("{most} files"))
-    };
-    fleet.until("history is in files", PATIENCE, have_files).await?;
+    let fleet = empty_fleet(&["lake.hot=1MiB", "retention.journeys=0s"]).await?;
+    // Sent at once, the events may all leave memory in one file of minutes and one of hours.
+    for (people, least) in [(0..PEOPLE, 1), (PEOPLE..2 * PEOPLE, 3)] {
+        send(&fleet, people, 2 * PEOPLE).await?;
+        let have_files = async || {
+            let files = fleet.nodes.iter().filter_map(|node| node.history_files().ok());
+            let most = files.map(|all| all.len()).max().unwrap_or_default();
+            (most >= least).then_some(()).ok_or_else(|| format!("{most} files"))
+        };
+        fleet.until("history is in files", PATIENCE, have_files).await?;
+    }
     // Followers write their files with the snapshot at which they stop.
     equal(&fleet).await?;
     stop(&fleet).await?;
