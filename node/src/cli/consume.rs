@@ -6,6 +6,7 @@
 
 mod ends;
 mod source;
+mod statistics;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -24,12 +25,14 @@ use tallymesh_cli::output::{grouped, print_line};
 use tokio::time::Instant;
 
 use self::ends::Ends;
-use self::source::{Source, open};
+use self::source::{Source, close, open};
 use crate::kafka::event::{Origin, Position, append_line, is_of_interest};
 
 /// A batch is sent after this time, or when it has this many bytes.
 const LINGER: Duration = Duration::from_millis(200);
 const BATCH_BYTES: usize = 4 << 20;
+/// How often a consumer without records checks that it has partitions.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for the node's last answer on shutdown.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(10);
 /// Minimum time between two messages about temporary errors, or about rejected events.
@@ -48,7 +51,7 @@ Runs until Ctrl-C or SIGTERM, and resumes where it left off the next time. Sever
                         the same --group share the partitions.
 
 Missing event fields are filled in from Kafka: the name from the topic, the time from the record, \
-                        and the id from the topic, partition, offset and time. As a result, events \
+                        and the id from the topic, partition, offset, time and value. As a result, events \
                         that are read again within `dedup.horizon` (24 hours by default) are not \
                         counted twice. Records without a value are skipped.")]
 pub struct ConsumeArgs {
@@ -68,7 +71,7 @@ pub struct ConsumeArgs {
     #[arg(long, value_enum, default_value = "oldest")]
     from: Begin,
     /// Exit once all that the topic has now is read; with code 1 if events were rejected, if
-    /// Kafka had deleted unread records, or if it is stopped before
+    /// Kafka had deleted unread records, if offsets cannot be committed, or if it is stopped before
     #[arg(long)]
     until_end: bool,
     /// A librdkafka setting, as with `kcat -X`, for example security.protocol=SASL_SSL; repeatable
@@ -168,10 +171,17 @@ pub async fn run(args: ConsumeArgs) -> Result<(), CliError> {
     };
     let took = progress.finish();
     let resets = source.context().resets();
-    // Commits the last offsets and leaves the group.
-    tokio::task::block_in_place(|| drop(source));
+    let closed = close(source).await;
     report(&totals, skipped, resets, took)?;
     outcome?;
+    if let Err(why) = closed {
+        let why = format!("the last offsets were not committed, and will be read again: {why}");
+        if args.until_end {
+            return Err(CliError::Failed(why));
+        }
+        // That is normal while several members stop at once.
+        tallymesh_cli::client::report(why);
+    }
     if args.until_end && !is_at_end {
         return Err(CliError::Failed("stopped before the end of the topic".to_owned()));
     }
@@ -226,12 +236,15 @@ impl Reading {
     ) -> Result<(), CliError> {
         let mut until = None;
         while batch.events < args.batch && batch.lines.len() < BATCH_BYTES {
-            let next = match until {
-                None => source.recv().await,
-                Some(until) => match tokio::time::timeout_at(until, source.recv()).await {
-                    Ok(next) => next,
-                    Err(_) => break,
-                },
+            let waited = until.unwrap_or_else(|| Instant::now() + IDLE_CHECK_INTERVAL);
+            let next = match tokio::time::timeout_at(waited, source.recv()).await {
+                Ok(next) => next,
+                Err(_) if until.is_some() => break,
+                Err(_) if args.until_end && source.context().has_no_partitions() => {
+                    let why = "nothing to read: stop the other members, or use another --group";
+                    return Err(CliError::Failed(why.to_owned()));
+                }
+                Err(_) => continue,
             };
             match next {
                 Ok(message) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -78,10 +79,26 @@ async fn a_topic_is_read_on_where_it_was_left_and_what_is_read_again_counts_once
     assert!(slip.contains("did you mean `orders`?"), "{slip}");
     let lossy = [&orders[..], &["-X", "auto.offset.reset=latest"]].concat();
     assert!(said(consume(&node, &brokers, &lossy)).await.contains("`--from new` skips"));
+    let typo =
+        said(consume(&node, &brokers, &["--topic=orders", "-X", "sasl.pasword=s3cr3t"])).await;
+    assert!(typo.contains("sasl.pasword") && !typo.contains("s3cr3t"), "{typo}");
     for setting in ["enable.auto.offset.store=true", "enable.auto.commit=false"] {
         let lossy = [&orders[..], &["-X", setting]].concat();
         assert!(said(consume(&node, &brokers, &lossy)).await.contains("loses or repeats"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn until_end_fails_if_its_offsets_cannot_be_committed() {
+    let node = TestNode::start().await;
+    let kafka = MockCluster::new(1).expect("a cluster");
+    kafka.create_topic("orders", 3, 1).expect("a topic");
+    produce(&kafka.bootstrap_servers(), "orders", 0..30);
+    let denied = [RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED; 100];
+    kafka.request_errors(RDKafkaApiKey::OffsetCommit, &denied);
+    let said = said(consume(&node, &kafka.bootstrap_servers(), &["--topic=orders", "--until-end"]));
+    let said = said.await;
+    assert!(said.contains("30 accepted") && said.contains("error: the last offsets"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

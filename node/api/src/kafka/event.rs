@@ -114,11 +114,11 @@ impl Origin<'_> {
                 );
                 Some(format!("{:032x}", key_hash(text.as_bytes())))
             }
-            // The id also depends on the time, because a topic that is deleted and created again
-            // restarts at offset 0.
+            // The id also depends on the time and the value, because offsets repeat: in a topic that
+            // is deleted and created again, and in one of the same name in another cluster.
             Position::Offset(offset) => {
-                let id =
-                    format!("{topic}-{partition}-{offset}-{}", self.time_ms.unwrap_or_default());
+                let (time_ms, hash) = (self.time_ms.unwrap_or_default(), key_hash(value) as u32);
+                let id = format!("{topic}-{partition}-{offset}-{time_ms}-{hash:08x}");
                 Some(if id.len() <= EVENT_ID_BYTES_MAX {
                     id
                 } else {
@@ -203,28 +203,19 @@ mod tests {
 
     #[test]
     fn the_record_says_what_the_event_does_not() {
+        const DERIVED: &str = "orders-3-7-1767268800000-";
         for (value, name, id, time_ms) in [
             (r#"{"event":"a","event_id":"1","timestamp":1767000000}"#, "a", "1", 1_767_000_000_000),
-            (
-                r#"{"event_name":"a","event_time":1767000000}"#,
-                "a",
-                "orders-3-7-1767268800000",
-                1_767_000_000_000,
-            ),
+            (r#"{"event_name":"a","event_time":1767000000}"#, "a", DERIVED, 1_767_000_000_000),
             (
                 "{\r\n  \"event\": \"a\",\n  \"event_id\": null\n}\n",
                 "a",
-                "orders-3-7-1767268800000",
+                DERIVED,
                 1_767_268_800_000,
             ),
-            (
-                r#"{"amount":5,"value":"abc"}"#,
-                "orders",
-                "orders-3-7-1767268800000",
-                1_767_268_800_000,
-            ),
-            ("\u{feff}{}", "orders", "orders-3-7-1767268800000", 1_767_268_800_000),
-            (" { } ", "orders", "orders-3-7-1767268800000", 1_767_268_800_000),
+            (r#"{"amount":5,"value":"abc"}"#, "orders", DERIVED, 1_767_268_800_000),
+            ("\u{feff}{}", "orders", DERIVED, 1_767_268_800_000),
+            (" { } ", "orders", DERIVED, 1_767_268_800_000),
             ("\0\0\0\0\x09{\"event\":\"a\",\"event_id\":\"1\"}", "a", "1", 1_767_268_800_000),
             (
                 r#"{"specversion":"1.0","type":"a","source":"s","id":"1"}"#,
@@ -237,9 +228,11 @@ mod tests {
             assert_eq!(line.find('\n'), Some(line.len() - 1), "{line}");
             let text = readable(line.trim_end()).expect(value);
             let event = parse_event(&text).expect(value);
+            let hash = key_hash(value.trim_start_matches('\u{feff}').as_bytes()) as u32;
+            let id = if id == DERIVED { format!("{id}{hash:08x}") } else { id.to_owned() };
             assert_eq!(
                 (&*event.name, event.event_id.as_deref(), event.timestamp_ms),
-                (name, Some(id), Some(time_ms)),
+                (name, Some(&*id), Some(time_ms)),
                 "{line}"
             );
         }

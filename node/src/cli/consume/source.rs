@@ -1,34 +1,38 @@
 //! The Kafka consumer: librdkafka with the settings that this command needs, and the status that it
 //! reports.
 
-use std::collections::HashMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::consumer::{Consumer, ConsumerContext, StreamConsumer};
-use rdkafka::error::KafkaError;
+use rdkafka::consumer::{CommitMode, Consumer, ConsumerContext, StreamConsumer};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, ClientContext};
-use serde::Deserialize;
-use tallymesh_cli::CliError;
 use tallymesh_cli::client::report_over_bar;
 use tallymesh_cli::output::grouped;
+use tallymesh_cli::{CliError, unless_interrupted_again};
 use tallymesh_protocol::error::nearest;
+use tokio::sync::oneshot;
 
 use super::ends::{Ends, commit_ends_if_new};
+use super::statistics::{Stall, Stalls, Statistics};
 use super::{Begin, ConsumeArgs};
 
 pub type Source = StreamConsumer<Said>;
 
 /// Maximum wait for the first answer of a broker.
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(10);
+/// Maximum wait for the last commit, and for leaving the group.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// What librdkafka reports through callbacks.
+#[derive(Default)]
 pub struct Said {
-    /// The number of events that the consumer group has yet to read; negative if unknown.
-    lag: AtomicI64,
+    /// The number of events that the consumer group has yet to read, if it is known.
+    lag: Mutex<Option<i64>>,
+    stalls: Mutex<Stalls>,
     /// The last log message from librdkafka, which is more informative than its error codes.
     last: Mutex<String>,
     /// How often Kafka no longer had the records that were to be read next.
@@ -37,10 +41,13 @@ pub struct Said {
 
 impl Said {
     pub fn lag(&self) -> String {
-        match u64::try_from(self.lag.load(Ordering::Relaxed)) {
-            Ok(lag) => format!(", {} behind", grouped(&lag.to_string())),
-            Err(_) => String::new(),
-        }
+        let lag = self.lag.lock().map(|lag| grouped(&lag.to_string()));
+        lag.map(|lag| format!(", {lag} behind")).unwrap_or_default()
+    }
+
+    /// Whether the group has given this member nothing to read for some time.
+    pub fn has_no_partitions(&self) -> bool {
+        self.stalls.lock().is_reported(&Stall::NoPartitions)
     }
 
     pub fn resets(&self) -> u64 {
@@ -76,18 +83,13 @@ impl ClientContext for Said {
         reason.clone_into(&mut self.last.lock());
     }
 
-    /// Parses only the fields that are needed, because the statistics grow with each version of
-    /// librdkafka.
     fn stats_raw(&self, text: &[u8]) {
-        let Ok(Statistics { topics }) = serde_json::from_slice(text) else { return };
-        let partitions = topics.into_values().flat_map(|topic| topic.partitions.into_values());
-        // A partition that has not been read from yet has no next offset.
-        let known =
-            partitions.filter(|partition| partition.next_offset >= 0 && partition.hi_offset >= 0);
-        let lag = known.map(|partition| {
-            (partition.hi_offset - partition.next_offset).max(0) + partition.fetchq_cnt
-        });
-        self.lag.store(lag.reduce(i64::saturating_add).unwrap_or(-1), Ordering::Relaxed);
+        let Ok(statistics) = serde_json::from_slice::<Statistics>(text) else { return };
+        *self.lag.lock() = statistics.lag();
+        if let [first, others @ ..] = &self.stalls.lock().step(&statistics)[..] {
+            let more = if others.is_empty() { "" } else { "; other partitions are affected, too" };
+            report_over_bar(format_args!("Kafka: {first}{more}"));
+        }
     }
 }
 
@@ -96,32 +98,17 @@ fn without_thread(message: &str) -> &str {
     message.rsplit("]: ").next().unwrap_or(message)
 }
 
-#[derive(Deserialize)]
-struct Statistics {
-    topics: HashMap<String, Topic>,
-}
-
-#[derive(Deserialize)]
-struct Topic {
-    partitions: HashMap<String, Partition>,
-}
-
-#[derive(Deserialize)]
-struct Partition {
-    /// One after the last offset in the partition.
-    hi_offset: i64,
-    /// The next offset to fetch.
-    next_offset: i64,
-    /// Events that were fetched but not processed yet.
-    fetchq_cnt: i64,
-}
-
 impl ConsumerContext for Said {}
 
 /// Connects to Kafka and checks that the topics exist. With `--until-end`, also returns the ends.
 pub async fn open(args: &ConsumeArgs) -> Result<(Source, Option<Ends>), CliError> {
     let usage = |error: KafkaError| {
-        let said = error.to_string();
+        let said = match error {
+            // The library's own text has the value, which may be a password.
+            KafkaError::ClientConfig(_, why, name, _) => format!("Kafka setting `{name}`: {why}"),
+            KafkaError::Subscription(why) => format!("--topic: is each pattern valid? {why}"),
+            error => error.to_string(),
+        };
         let hint = if said.contains("not available at build time") {
             "\nReleases have it; `make build` builds one."
         } else {
@@ -169,9 +156,7 @@ pub async fn open(args: &ConsumeArgs) -> Result<(Source, Option<Ends>), CliError
             )));
         }
     }
-    let context =
-        Said { lag: AtomicI64::new(-1), last: Mutex::default(), resets: AtomicU64::new(0) };
-    let source: Source = config.create_with_context(context).map_err(usage)?;
+    let source: Source = config.create_with_context(Said::default()).map_err(usage)?;
     let metadata =
         match tokio::task::block_in_place(|| source.fetch_metadata(None, FIRST_ANSWER_MAX)) {
             Ok(metadata) => metadata,
@@ -206,6 +191,28 @@ pub async fn open(args: &ConsumeArgs) -> Result<(Source, Option<Ends>), CliError
     let topics: Vec<&str> = args.topic.iter().map(String::as_str).collect();
     source.subscribe(&topics).map_err(usage)?;
     Ok((source, ends))
+}
+
+/// Commits the last offsets and leaves the group. The library would wait for a broker that is down
+/// for longer than service managers wait for this process.
+///
+/// # Errors
+/// Why the offsets were not committed.
+pub async fn close(source: Source) -> Result<(), String> {
+    let (committed, mut outcome) = oneshot::channel();
+    let (closed, closing) = oneshot::channel();
+    // Not a task, because the runtime would wait for it at the end.
+    std::thread::spawn(move || {
+        let _ = committed.send(source.commit_consumer_state(CommitMode::Sync));
+        drop(source);
+        let _ = closed.send(());
+    });
+    let _ = unless_interrupted_again(tokio::time::timeout(CLOSE_TIME_MAX, closing)).await;
+    match outcome.try_recv() {
+        Ok(Ok(()) | Err(KafkaError::ConsumerCommit(RDKafkaErrorCode::NoOffset))) => Ok(()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(format!("Kafka did not answer in {} s", CLOSE_TIME_MAX.as_secs())),
+    }
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
