@@ -50,8 +50,11 @@ impl Progress {
             Unit::Percent => "{percent:>3} %  ",
         };
         let template = match total {
-            Some(_) => format!("{{prefix}}  {{bar:32.cyan/blue}}  {counts}{{msg}}  {{eta}} left"),
-            None => "{prefix}  {spinner}  {msg}  {elapsed}".to_owned(),
+            // The message comes last, where a narrow terminal cuts it off.
+            Some(_) => {
+                format!("{{prefix}}  {{bar:20.cyan/blue}}  {counts}{{eta}} left  {{wide_msg}}")
+            }
+            None => "{prefix}  {spinner}  {elapsed}  {wide_msg}".to_owned(),
         };
         if let Ok(style) = ProgressStyle::with_template(&template) {
             bar.set_style(style.progress_chars("━━╌"));

@@ -4,6 +4,7 @@
 pub(super) mod file;
 mod generated_events;
 mod line;
+mod read_ahead;
 mod resent_lines;
 
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use jiff::tz::TimeZone;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -182,7 +183,13 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
         .buffer_unordered(args.concurrency.map_or(usual_concurrency, usize::from))
         .boxed();
     let mut failed = None;
-    while let Some(answer) = answers.next().await {
+    let mut interrupted = std::pin::pin!(crate::signals::interrupted().fuse());
+    loop {
+        let answer = tokio::select! {
+            answer = answers.next() => answer,
+            Ok(()) = &mut interrupted => Some(Err(interruption(args.file.is_some()))),
+        };
+        let Some(answer) = answer else { break };
         match answer {
             Ok((lines, part)) => {
                 if let Some(lines) = lines {
@@ -219,6 +226,14 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
             grouped(&by_text.to_string())
         ));
     }
+    let has_no_user = totals.sent > 0 && counts.with_user_field.load(Ordering::Relaxed) == 0;
+    if let Some(field) = args.user_field.as_ref().filter(|field| has_no_user && *field != "user_id")
+    {
+        crate::client::report(format_args!(
+            "no line has `{field}`. If the name is wrong, take the events back with `tallymesh \
+             events delete` before you send them again: they would be taken for duplicates"
+        ));
+    }
     let relabelled = counts.with_other_label.load(Ordering::Relaxed);
     if let Some(name) = args.import.as_ref().filter(|_| relabelled > 0) {
         crate::client::report(format_args!(
@@ -236,6 +251,12 @@ pub async fn run(args: SeedArgs) -> Result<(), CliError> {
         )));
     }
     Ok(())
+}
+
+/// The error for Ctrl-C.
+fn interruption(is_of_file: bool) -> CliError {
+    let again = if is_of_file { "; run the command again to send the rest" } else { "" };
+    CliError::Failed(format!("interrupted: requests that were under way may count, too{again}"))
 }
 
 /// A source of batches, with its progress.
@@ -280,7 +301,9 @@ impl Source {
             zone: args.time_zone.clone(),
             as_of_now: args.as_of_now,
         };
-        let mut batches = Batches::new(file.text, events_max, args.count, fields).beginning_small();
+        let mut batches = Batches::new(file.text, events_max, args.count, fields)
+            .beginning_small()
+            .piped(file.size_bytes.is_none());
         let counts = batches.counts.clone();
         let (total, unit) = match args.count {
             Some(count) => (Some(count), Unit::Events),

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::*;
@@ -78,6 +79,31 @@ fn a_file_without_ids_counts_each_line_once_whatever_became_of_it() {
     let is_said = said.contains("399 lines had been counted before, 1 is new: in line 4\n")
         && said.contains("--id-field");
     assert!(code == 0 && is_said, "{code} {said}");
+}
+
+#[test]
+fn a_user_field_that_no_line_has_is_reported() {
+    let seeding = Seeding::new();
+    let text = r#"{"event":"seeded","customer":"ada"}"#;
+    let warning = |field| seeding.seed(text, &["--user-field", field]).2;
+    assert!(warning("account").contains("no line has `account`"));
+    assert_eq!(warning("customer"), "");
+}
+
+#[test]
+fn lines_of_an_open_pipe_are_counted_and_ctrl_c_reports_them() {
+    let seeding = Seeding::new();
+    let mut command = program();
+    command.args(["seed", "--url", &seeding.node.url, "--file", "-", "--concurrency", "1"]);
+    let mut child = command.stdin(Stdio::piped()).spawn().expect("starts");
+    let mut pipe = child.stdin.take().expect("piped");
+    writeln!(pipe, "{}", lines(0..101, "timestamp").join("\n")).expect("written");
+    let is_counted = (0..1_000).any(|_| seeding.count(&["--range", "60d"]) == Some(101));
+    kill_process(Pid::from_child(&child), Signal::INT).expect("signalled");
+    let Output { status, stdout, stderr } = child.wait_with_output().expect("ends");
+    let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    assert!(is_counted && status.code() == Some(1), "{status} {said}");
+    assert!(said.contains(" accepted, ") && said.contains("interrupted"), "{said}");
 }
 
 #[test]

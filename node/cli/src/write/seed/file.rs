@@ -5,11 +5,14 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use tallymesh_protocol::event::parse::guess;
 use tallymesh_protocol::hash::key_hash;
+use tallymesh_storage::clock::{Clock, SystemClock};
 
 use super::line::{Fields, Lines, Prepared};
+use super::read_ahead::ReadAhead;
 use super::resent_lines::lines_at_once;
 use crate::client::CliError;
 use crate::client::sender::Batch;
@@ -18,6 +21,8 @@ use crate::client::sender::Batch;
 const BATCH_BYTES_MAX: usize = 6 << 20;
 /// Longer lines are not sent, because no node accepts an event of that size.
 const LINE_BYTES_MAX: usize = 1 << 20;
+/// How long the first line of a batch waits for others from a pipe.
+const LINGER_TIME: Duration = Duration::from_millis(500);
 const READ_BYTES: usize = 256 << 10;
 /// The window of `zstd --long=31`, which is 2 GiB.
 const ZSTD_WINDOW_BITS_MAX: u32 = 31;
@@ -91,8 +96,10 @@ pub fn open(path: &Path) -> Result<OpenFile, CliError> {
 }
 
 /// Splits lines into batches. Lines that are too long are skipped and counted.
-pub struct Batches<R> {
-    reader: R,
+pub struct Batches {
+    reader: ReadAhead,
+    /// Whether a batch is sent before it is full if its lines are slow to come.
+    is_pipe: bool,
     events_max: u64,
     left: u64,
     line: u64,
@@ -120,14 +127,22 @@ pub struct LineCounts {
     pub by_text: AtomicU64,
     /// Lines whose own import label takes precedence over that of the import.
     pub with_other_label: AtomicU64,
+    /// Lines that have the field that was named for the user.
+    pub with_user_field: AtomicU64,
 }
 
-impl<R: BufRead> Batches<R> {
+impl Batches {
     /// Creates batches of up to `events_max` events, from the first `count` events of the file.
-    pub fn new(reader: R, events_max: u64, count: Option<u64>, fields: Fields) -> Self {
+    pub fn new(
+        reader: impl Read + Send + 'static,
+        events_max: u64,
+        count: Option<u64>,
+        fields: Fields,
+    ) -> Self {
         let left = count.unwrap_or(u64::MAX);
         Self {
-            reader,
+            reader: ReadAhead::new(reader),
+            is_pipe: false,
             events_max: events_max.max(1),
             left,
             line: 0,
@@ -148,6 +163,12 @@ impl<R: BufRead> Batches<R> {
         self
     }
 
+    /// Sets whether the lines come from a pipe, such as that of `tail -f`, which may never end.
+    #[must_use]
+    pub fn piped(self, is_pipe: bool) -> Self {
+        Self { is_pipe, ..self }
+    }
+
     /// The next batch, or `None` at the end.
     ///
     /// # Errors
@@ -161,6 +182,7 @@ impl<R: BufRead> Batches<R> {
         }
         self.counts.by_text.store(self.lines.known_by_text(), Ordering::Relaxed);
         self.counts.with_other_label.store(self.lines.with_other_label, Ordering::Relaxed);
+        self.counts.with_user_field.store(self.lines.with_user_field, Ordering::Relaxed);
         let events = numbers.len() as u64;
         if events == 0 {
             return self.failure.take().map_or(Ok(None), Err);
@@ -180,7 +202,15 @@ impl<R: BufRead> Batches<R> {
             .sent
             .map_or(self.events_max, |sent| lines_at_once(sent, self.events_max))
             .min(self.left);
+        let (clock, mut begun) = (SystemClock::new(), None);
         while (numbers.len() as u64) < events_max {
+            if self.is_pipe && !numbers.is_empty() {
+                let now = clock.monotonic();
+                let patience = (*begun.get_or_insert(now) + LINGER_TIME).saturating_sub(now);
+                if self.reader.pauses_for(patience) {
+                    break;
+                }
+            }
             line.clear();
             match self
                 .read_line(&mut line)
@@ -225,11 +255,7 @@ impl<R: BufRead> Batches<R> {
         self.line += 1;
         let mut is_too_long = false;
         loop {
-            let chunk = match self.reader.fill_buf() {
-                Ok(chunk) => chunk,
-                Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
-                Err(e) => return Err(e),
-            };
+            let chunk = self.reader.fill_buf()?;
             if chunk.is_empty() {
                 return Ok(match (is_too_long, line.is_empty()) {
                     (true, _) => Line::TooLong,
@@ -286,11 +312,11 @@ mod tests {
 
     use super::*;
 
-    fn batches<R: BufRead>(reader: R, events_max: u64, count: Option<u64>) -> Batches<R> {
+    fn batches(reader: impl Read + Send + 'static, events_max: u64, count: Option<u64>) -> Batches {
         Batches::new(reader, events_max, count, Fields::default())
     }
 
-    fn sizes(mut batches: Batches<impl BufRead>) -> Vec<u64> {
+    fn sizes(mut batches: Batches) -> Vec<u64> {
         std::iter::from_fn(|| batches.next_batch().expect("a good file"))
             .map(|b| b.events)
             .collect()
@@ -302,6 +328,18 @@ mod tests {
         assert_eq!(sizes(batches(Cursor::new(text), 2, None)), [2, 1]);
         assert_eq!(sizes(batches(Cursor::new(text), 5, Some(2))), [2]);
         assert_eq!(sizes(batches(Cursor::new(""), 5, None)), [0u64; 0]);
+    }
+
+    #[test]
+    fn lines_from_a_pipe_are_sent_when_it_pauses_even_in_the_middle_of_one() {
+        let (reader, mut writer) = std::io::pipe().expect("a pipe");
+        let mut batches = batches(reader, 100, None).piped(true);
+        writer.write_all(b"{\"event\":\"a\"}\n{\"event\":\"b\"}\n{\"eve").expect("written");
+        assert_eq!(batches.next_batch().expect("good").map(|of| of.events), Some(2));
+        writer.write_all(b"nt\":\"c\"}").expect("written");
+        drop(writer);
+        assert_eq!(batches.next_batch().expect("good").and_then(|of| of.span()), Some((3, 3)));
+        assert_eq!(batches.counts.by_text.load(Ordering::Relaxed), 3, "all three were events");
     }
 
     #[test]
@@ -359,7 +397,7 @@ mod tests {
     fn the_same_file_gives_the_same_keys_and_each_batch_its_own() {
         let text = "{\"event\":\"a\"}\n".repeat(6);
         let keys = || -> Vec<_> {
-            let mut batches = batches(Cursor::new(text.as_bytes()), 2, None);
+            let mut batches = batches(Cursor::new(text.clone()), 2, None);
             std::iter::from_fn(|| batches.next_batch().expect("a good file"))
                 .map(|b| b.idempotency_key)
                 .collect()
@@ -379,7 +417,7 @@ mod tests {
             (b"event,timestamp\na,2026-01-01", "mlr --icsv"),
             (&utf16, "iconv -f UTF-16"),
         ] {
-            let error = batches(Cursor::new(file), 2, None).next_batch().expect_err(how);
+            let error = batches(Cursor::new(file.to_vec()), 2, None).next_batch().expect_err(how);
             assert!(error.to_string().contains(how) && error.exit_code() == 2, "{error}");
         }
         let marked = "\u{feff}{\"event\":\"a\"}\n\u{feff}{\"event\":\"b\"}";
@@ -415,7 +453,7 @@ mod tests {
         gzip.write_all(&b"{\"event\":\"a\"}\n".repeat(1_000)).expect("memory");
         let bytes = gzip.finish().expect("memory");
         let reader = BufReader::new(flate2::bufread::MultiGzDecoder::new(Cursor::new(
-            &bytes[..bytes.len() - 9],
+            bytes[..bytes.len() - 9].to_vec(),
         )));
         let mut batches = batches(reader, 10_000, None);
         assert!(batches.next_batch().is_ok_and(|whole_lines| whole_lines.is_some()));

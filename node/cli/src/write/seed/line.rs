@@ -57,12 +57,21 @@ pub struct Lines {
     has_seen_user: bool,
     /// How many lines so far had a label other than [`Fields::import`].
     pub with_other_label: u64,
+    /// How many lines so far had the field that [`Fields::user`] names.
+    pub with_user_field: u64,
 }
 
 impl Lines {
     pub fn new(fields: Fields) -> Self {
         let known = KnownLines::default();
-        Self { fields, known, has_seen_id: false, has_seen_user: false, with_other_label: 0 }
+        Self {
+            fields,
+            known,
+            has_seen_id: false,
+            has_seen_user: false,
+            with_other_label: 0,
+            with_user_field: 0,
+        }
     }
 
     /// How many lines so far had no id.
@@ -128,6 +137,7 @@ impl Lines {
         }
         if let Some(user) = self.fields.user.as_ref().and_then(|field| member(plain, field)) {
             more.push_str(&format!(",\"user_id\":{user}"));
+            self.with_user_field += 1;
         }
         if let Some(import) = self.fields.import.as_ref().filter(|_| plain.contains("import_label"))
         {
