@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION};
 use reqwest::{Certificate, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use tallymesh_protocol::error::{ErrorCode, Problem};
@@ -240,6 +240,8 @@ impl Client {
         }
         let http = reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
+            // A redirect would lose the key, and turn a POST into a GET that seems to succeed.
+            .redirect(reqwest::redirect::Policy::none())
             .default_headers(headers)
             .user_agent(concat!("tallymesh/", env!("CARGO_PKG_VERSION")));
         // `HTTP_PROXY` is often set for a node's bucket, and a proxy cannot reach this machine.
@@ -273,14 +275,14 @@ impl Client {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// Sends a request. Any status below 400 counts as success.
+    /// Sends a request. Only a 2xx status counts as success.
     ///
     /// # Errors
     /// [`CliError::Unreachable`] if nothing answers, [`CliError::Refused`] if the node answers with
     /// an error.
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, CliError> {
         let response = request.send().await.map_err(|e| self.transport_error(&e))?;
-        if response.status().as_u16() < 400 {
+        if response.status().is_success() {
             return Ok(response);
         }
         Err(self.refusal(response).await)
@@ -354,6 +356,13 @@ impl Client {
     /// Converts a response with an error status into a `CliError`.
     pub async fn refusal(&self, mut response: Response) -> CliError {
         let status = response.status();
+        let location = response.headers().get(LOCATION).and_then(|to| to.to_str().ok());
+        if let Some(location) = location.filter(|_| status.is_redirection()) {
+            let (base, location) = (&self.base, location.split('?').next().unwrap_or_default());
+            return CliError::Usage(format!(
+                "{base} redirects to {location}: give the node's own address with --url"
+            ));
+        }
         let mut body = Vec::new();
         while let Ok(Some(chunk)) = response.chunk().await {
             body.extend_from_slice(&chunk);

@@ -284,6 +284,20 @@ fn a_cut_table_says_that_there_is_more_also_as_csv() {
 }
 
 #[tokio::test]
+async fn a_redirect_is_named_and_not_followed() {
+    let moved = async || axum::response::Redirect::to("https://events.example/");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("its address"));
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(moved)).into_future());
+    for words in [["query", "--metric", "a"], ["seed", "--count", "1"]] {
+        let mut command = program();
+        command.args(words).args(["--url", &url]);
+        let (code, said) = tokio::task::spawn_blocking(move || run(command)).await.expect("runs");
+        assert!(code == 2 && said.contains("redirects to https://events.example/"), "{said}");
+    }
+}
+
+#[tokio::test]
 async fn an_incomplete_later_page_of_a_csv_export_is_reported() {
     let page = |uri: axum::http::Uri| {
         let is_first = !uri.to_string().contains("cursor=");
