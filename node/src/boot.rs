@@ -311,7 +311,8 @@ async fn look_after(app: Arc<App>, tls: Option<Arc<ClientTls>>, mut context: Con
             }
         }
         if let Some(tls) = &tls {
-            tls.reload_if_changed();
+            tls.maintain(app.now_ms());
+            *app.metrics.certificate_ends_s.lock() = tls.ends_s();
         }
         if !context.pause(every).await {
             return;

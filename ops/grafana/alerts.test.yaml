@@ -103,6 +103,7 @@ tests:
       - { series: 'tallymesh_panics_total', values: 0+1x50 }
       - { series: 'tallymesh_clock_offset_seconds', values: -2x50 }
       - { series: 'tallymesh_peer_certificate_end_timestamp_seconds', values: 86400x50 }
+      - { series: 'tallymesh_http_certificate_end_timestamp_seconds', values: 86400x50 }
       - { series: 'tallymesh_log_up', values: 0x50 }
       - { series: 'tallymesh_log_write_pending_seconds', values: 9x50 }
       - { series: 'tallymesh_log_sync_seconds_total', values: 0+30x50 }
@@ -121,6 +122,7 @@ tests:
           - { labels: '{alertname="TallymeshPanicked"}', value: 1 }
           - { labels: '{alertname="TallymeshClockOff"}', value: 1 }
           - { labels: '{alertname="TallymeshCertificateEnds"}', value: 1 }
+          - { labels: '{alertname="TallymeshClientCertificateEnds"}', value: 1 }
           - { labels: '{alertname="TallymeshLogFailed"}', value: 1 }
           - { labels: '{alertname="TallymeshDiskHangs"}', value: 1 }
           - { labels: '{alertname="TallymeshSlowDisk"}', value: 1 }

@@ -69,6 +69,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} for other nodes ends in less than two weeks. A new file is taken up without a restart."
+      - alert: TallymeshClientCertificateEnds
+        expr: tallymesh_http_certificate_end_timestamp_seconds - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} for clients ends in less than two weeks. A new file is taken up without a restart."
       - alert: TallymeshRefusedEventsLost
         expr: increase(tallymesh_dead_letters_not_stored_total[15m]) > 0
         labels: { severity: warning }

@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -243,13 +243,20 @@ fn valid_for(mut params: CertificateParams, days: u32, clock: &dyn Clock) -> Cer
     params
 }
 
-/// Replaces a file atomically. The file never has wider permissions than `mode`, not even briefly.
+/// Replaces a file atomically. A new file never has wider permissions than `mode`, not even
+/// briefly. One that exists keeps its owner and permissions, so that its node can still read it.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
     let beside = path.with_extension("new");
     let written = (|| {
         let _ = fs::remove_file(&beside);
         let mut file =
             fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        // Only root may give a file away. The group's permissions are not meant for another group.
+        if let Ok(old) = fs::metadata(path)
+            && fchown(&file, Some(old.uid()), Some(old.gid())).is_ok()
+        {
+            file.set_permissions(old.permissions())?;
+        }
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&beside, path)

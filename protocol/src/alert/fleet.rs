@@ -16,7 +16,7 @@ pub enum Fact {
     ClockOff,
     /// Number of log entries that the most outdated replica has not applied yet.
     Lag,
-    /// Time until the node's certificate for other nodes expires, in seconds.
+    /// Time until the first of the node's certificates expires, in seconds.
     Certificate,
     /// Number of unreachable nodes.
     NodesDown,

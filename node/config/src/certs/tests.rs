@@ -44,6 +44,21 @@ fn fleet_gets_what_its_nodes_take_and_keys_only_for_its_owner() {
 }
 
 #[test]
+fn a_renewed_key_keeps_its_owner_and_permissions() {
+    let dir = tempfile::tempdir().expect("directory");
+    let certs = CertsDir { dir: dir.path().to_owned(), days: 10, renew: true };
+    let issue = || certs.create_missing(&names(&["n1"]), &SystemClock::new()).expect("made");
+    let key = issue().nodes.remove(0).key;
+    // This succeeds only for root.
+    let _ = std::os::unix::fs::chown(&key, Some(4_711), Some(4_712));
+    fs::set_permissions(&key, PermissionsExt::from_mode(0o640)).expect("changed");
+    let access = || fs::metadata(&key).map(|of| (of.uid(), of.gid(), of.mode())).expect("there");
+    let before = access();
+    assert_eq!(issue().nodes[0].status, FileStatus::Renewed);
+    assert_eq!(access(), before);
+}
+
+#[test]
 fn second_call_adds_and_renews_and_leaves_the_rest_alone() {
     let dir = tempfile::tempdir().expect("directory");
     let certs = CertsDir { dir: dir.path().to_owned(), days: 10, renew: false };

@@ -49,9 +49,12 @@ fn value(app: &App, fact: Fact) -> Option<f64> {
             .filter(|shard| shard.is_open)
             .map(|shard| shard.committed_index.saturating_sub(shard.applied_index) as f64)
             .reduce(f64::max),
-        Fact::Certificate => Some(
-            cluster?.peers().certificate_ends()? as f64 - app.now_ms() as f64 / SECOND_MS as f64,
-        ),
+        Fact::Certificate => {
+            let for_peers = cluster.and_then(|cluster| cluster.peers().certificate_ends());
+            let for_clients = *app.metrics.certificate_ends_s.lock();
+            let ends_s = for_peers.into_iter().chain(for_clients).min()?;
+            Some(ends_s as f64 - app.now_ms() as f64 / SECOND_MS as f64)
+        }
         Fact::NodesDown => Some(cluster.map_or(0, |cluster| cluster.unreached().len()) as f64),
         Fact::ShardsWithoutMajority => Some(app.router.without_leader().len() as f64),
     }

@@ -48,6 +48,8 @@ pub struct Metrics {
     pub letters_lost: Counter,
     pub panics: Counter,
     pub connections: AtomicU64,
+    /// When the certificate for clients expires, in Unix seconds. `None` without TLS.
+    pub certificate_ends_s: Mutex<Option<u64>>,
     rejected: [Counter; RejectCode::ALL.len()],
     /// Queries that were sent to shards.
     pub evaluated: Counter,
@@ -197,6 +199,14 @@ impl Metrics {
             "Open HTTP connections.",
             connections as f64,
         );
+        if let Some(ends_s) = *self.certificate_ends_s.lock() {
+            out.single(
+                "tallymesh_http_certificate_end_timestamp_seconds",
+                Kind::Gauge,
+                "Unix time at which the certificate for clients expires.",
+                ends_s as f64,
+            );
+        }
         out.family(
             "tallymesh_ingest_commit_seconds",
             Kind::Summary,
