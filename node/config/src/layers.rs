@@ -21,7 +21,7 @@ pub const ENV_PREFIX: &str = "TALLYMESH_";
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     pub file: Option<PathBuf>,
-    /// Environment variables. Those without the prefix or without `__` are ignored.
+    /// Environment variables. Those without the prefix or without `__` are no settings.
     pub env: Vec<(String, String)>,
     /// `--set section.key=value`, in the order given.
     pub sets: Vec<String>,
@@ -54,6 +54,7 @@ pub(super) fn merge(sources: &Sources) -> Result<Config, ConfigError> {
     let mut merged = Table::new();
     for (name, text) in &sources.env {
         let Some(path) = name.strip_prefix(ENV_PREFIX).filter(|rest| rest.contains("__")) else {
+            refuse_single_underscore(name, sources, &defaults)?;
             continue;
         };
         let path = path.to_ascii_lowercase().replace("__", ".");
@@ -72,6 +73,32 @@ pub(super) fn merge(sources: &Sources) -> Result<Config, ConfigError> {
     nodes::apply(&mut file, &merged)?;
     overlay(&mut file, merged);
     Config::deserialize(file).map_err(|e| ConfigError::Value(e.to_string().trim().to_owned()))
+}
+
+/// Refuses `TALLYMESH_AUTH_ADMIN_KEY` and the like, because the node would start without a setting
+/// that its operator relies on. Other names pass: Kubernetes makes up many with this prefix.
+fn refuse_single_underscore(
+    name: &str,
+    sources: &Sources,
+    known: &Table,
+) -> Result<(), ConfigError> {
+    // This one belongs to `tallymesh consume`, which may share its environment with a node.
+    if name == "TALLYMESH_KAFKA_BROKERS" {
+        return Ok(());
+    }
+    let given = name.strip_prefix(ENV_PREFIX).unwrap_or_default().to_ascii_lowercase();
+    let meant = known.iter().find_map(|(section, keys)| {
+        let key = given.strip_prefix(section.as_str())?.strip_prefix('_')?;
+        let meant = format!("{ENV_PREFIX}{section}__{key}").to_ascii_uppercase();
+        keys.get(key).map(|_| meant)
+    });
+    match meant.filter(|meant| sources.env.iter().all(|(other, _)| other != meant)) {
+        Some(meant) => Err(ConfigError::Value(format!(
+            "the environment variable {name} is no setting: write {meant}, with two underscores \
+             after the section"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Merges `upper` into `lower`, one section at a time. Keys that only `lower` has are kept.

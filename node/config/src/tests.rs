@@ -56,6 +56,18 @@ fn unknown_keys_are_named_with_a_guess() {
 }
 
 #[test]
+fn a_setting_with_one_underscore_in_the_environment_is_refused() {
+    let load = |names: &[&str]| {
+        let env = names.iter().map(|name| (format!("TALLYMESH_{name}"), "n1".to_owned())).collect();
+        Config::load(&Sources { env, ..Sources::default() }).map_err(|why| why.to_string())
+    };
+    let why = load(&["AUTH_ADMIN_KEY"]).expect_err("refused");
+    assert!(why.contains("write TALLYMESH_AUTH__ADMIN_KEY") && !why.contains("n1"), "{why}");
+    assert!(load(&["NODE_NAME", "NODE__NAME"]).is_ok());
+    assert!(load(&["HTTP_PORT", "PEER_SERVICE_HOST", "KAFKA_BROKERS", "ADMIN_KEY"]).is_ok());
+}
+
+#[test]
 fn later_layers_win() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let file = dir.path().join("c.toml");
