@@ -17,7 +17,7 @@ use mail::Email;
 pub use notifier::Notifier;
 
 use crate::config::Secret;
-use crate::config::mail::{DefaultMail, check as check_mail};
+use crate::config::mail::{DefaultMail, Server, check as check_mail};
 pub use destination::DeliveryError;
 
 /// The configuration of a notification channel. Secrets are never returned. If an update omits
@@ -199,7 +199,14 @@ impl Channel {
     /// that server vouches for whatever address it is given.
     pub fn borrows_sender(&self, own: DefaultMail<'_>, tenant: &Tenant) -> bool {
         let Self::Email { server, from, .. } = self else { return false };
-        let uses_own_server = !own.server.is_empty() && ["", own.server].contains(&&*server.0);
+        // With a login of its own, a tenant is judged by the server, which may be a public service.
+        let uses_own_server = Server::parse(own.server).is_ok_and(|own| {
+            let is_own = |named: Server| {
+                let host = |of: &Server| of.host.trim_end_matches('.').to_ascii_lowercase();
+                host(&named) == host(&own) && (named.login.is_none() || named.login == own.login)
+            };
+            server.0.is_empty() || Server::parse(&server.0).is_ok_and(is_own)
+        });
         uses_own_server && !from.is_empty() && from != own.from && *tenant != Tenant::default()
     }
 

@@ -93,6 +93,16 @@ struct Attempts {
     put_off_until: Option<Instant>,
 }
 
+impl Attempts {
+    fn note(&mut self, error: &DeliveryError, now: Instant) {
+        let pause = CHANNEL_PAUSE.saturating_mul(2_u32.saturating_pow(self.failed));
+        let is_in_part = matches!(error, DeliveryError::InPart(_));
+        self.put_off_until = is_in_part.then(|| now + pause.min(PUT_OFF_PAUSE_MAX));
+        self.failed += 1;
+        self.may_have_arrived |= matches!(error, DeliveryError::Unanswered(_));
+    }
+}
+
 /// A message that is about to be tried.
 struct Turn {
     id: String,
@@ -101,6 +111,23 @@ struct Turn {
     is_crowded: bool,
     /// Whether it is known that a later message of its rule waits.
     is_followed: bool,
+}
+
+impl Turn {
+    /// Returns why a failed attempt that began at `began_ms` was the last one, unless the message
+    /// may be tried again.
+    fn final_failure(&self, error: &DeliveryError, began_ms: i64) -> Option<String> {
+        let is_old = began_ms - self.intent.at_ms >= CHANNEL_TRY_TIME_MIN.as_millis() as i64;
+        match error {
+            DeliveryError::Permanent(why) => Some(why.clone()),
+            DeliveryError::InPart(why) if self.is_followed || self.is_crowded => Some(why.clone()),
+            // A channel that names a pause is only busy, and gets time to catch up.
+            _ if self.is_crowded && (error.pause().is_none() || is_old) => {
+                Some(format!("too many messages were waiting, and {}", error.why()))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The messages that wait for one channel, oldest first.
@@ -241,8 +268,9 @@ async fn send_one(
     app: &App,
     notifier: &Notifier,
     me: &Sender,
-    Turn { id, intent, is_crowded, is_followed }: &Turn,
+    turn: &Turn,
 ) -> Option<Option<Duration>> {
+    let Turn { id, intent, .. } = turn;
     let decide = |change: AlertsChange| app.router.decide(MetaCommand::Alerts(change));
     let take = |failed: Option<String>| {
         decide(AlertsChange::Take { id: id.to_owned(), by: me.id, at_ms: app.now_ms(), failed })
@@ -274,15 +302,9 @@ async fn send_one(
         delivered = deliver(app, notifier, intent, is_in_doubt) => delivered,
         never = renew => never,
     };
-    let is_old = asked_ms - intent.at_ms >= CHANNEL_TRY_TIME_MIN.as_millis() as i64;
     let failure = match delivered {
         Ok(()) => None,
-        Err(DeliveryError::Permanent(why)) => Some(why),
-        Err(DeliveryError::InPart(why)) if *is_followed || *is_crowded => Some(why),
-        // A channel that names a pause is only busy, and gets time to catch up.
-        Err(error) if *is_crowded && (error.pause().is_none() || is_old) => {
-            Some(format!("too many messages were waiting, and {}", error.why()))
-        }
+        Err(error) if let Some(why) = turn.final_failure(&error, asked_ms) => Some(why),
         Err(error) if !me.gives_up(app, intent) => {
             let why = error.why();
             tracing::info!(
@@ -291,20 +313,11 @@ async fn send_one(
                 why,
                 "cannot deliver an alert message; retrying"
             );
-            let is_in_part = matches!(error, DeliveryError::InPart(_));
-            {
-                let mut all = me.attempts.lock();
-                let attempts = all.entry(id.to_owned()).or_default();
-                let pause = CHANNEL_PAUSE.saturating_mul(2_u32.saturating_pow(attempts.failed));
-                attempts.put_off_until =
-                    is_in_part.then(|| Instant::now() + pause.min(PUT_OFF_PAUSE_MAX));
-                attempts.failed += 1;
-                attempts.may_have_arrived |= matches!(error, DeliveryError::Unanswered(_));
-            }
+            me.attempts.lock().entry(id.to_owned()).or_default().note(&error, Instant::now());
             // Records the error, which is shown with the incident. If this fails, the next attempt
             // records it.
             let _ = take(Some(why.to_owned())).await;
-            return (!is_in_part).then(|| error.pause());
+            return (!matches!(error, DeliveryError::InPart(_))).then(|| error.pause());
         }
         Err(failure) => Some(failure.why().to_owned()),
     };
@@ -370,6 +383,39 @@ mod tests {
         };
         assert_eq!(crowded(&[("a", "dead", CROWDED_FROM), ("a", "pager", 9)]), ["dead"]);
         assert!(crowded(&[("a", "dead", CROWDED_FROM - 1), ("b", "pager", 9)]).is_empty());
+    }
+
+    fn refused(after: Option<Duration>) -> DeliveryError {
+        DeliveryError::Retryable { why: "503".to_owned(), after }
+    }
+
+    #[test]
+    fn a_crowded_channel_loses_a_failed_message_unless_it_is_only_busy() {
+        let is_final = |error: DeliveryError, [is_crowded, is_followed]: [bool; 2], age_ms| {
+            let (tenant, channel, body) = (Tenant::default(), "a".to_owned(), "{}".into());
+            let intent = Intent { tenant, channel, body, at_ms: 0, taken: None, failed: None };
+            let turn = Turn { id: String::new(), intent: intent.into(), is_crowded, is_followed };
+            turn.final_failure(&error, age_ms).is_some()
+        };
+        let (alone, crowded, followed) = ([false, false], [true, false], [false, true]);
+        let old_ms = CHANNEL_TRY_TIME_MIN.as_millis() as i64;
+        assert!(!is_final(refused(None), followed, old_ms) && is_final(refused(None), crowded, 0));
+        let busy = || refused(Some(CHANNEL_PAUSE));
+        assert!(!is_final(busy(), crowded, old_ms - 1) && is_final(busy(), crowded, old_ms));
+        let in_part = || DeliveryError::InPart(String::new());
+        assert!(!is_final(in_part(), alone, 0) && is_final(in_part(), followed, 0));
+        assert!(is_final(DeliveryError::Permanent(String::new()), alone, 0));
+    }
+
+    #[test]
+    fn only_an_unanswered_attempt_makes_a_message_a_possible_repeat() {
+        let mut attempts = Attempts::default();
+        let errors = [refused(None), DeliveryError::Unanswered(String::new()), refused(None)];
+        let repeats = errors.map(|error| {
+            attempts.note(&error, Instant::now());
+            attempts.may_have_arrived
+        });
+        assert_eq!(repeats, [false, true, true]);
     }
 
     #[test]

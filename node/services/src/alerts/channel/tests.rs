@@ -257,6 +257,8 @@ fn only_operators_choose_the_sender_for_the_mail_server_of_the_cluster() {
     };
     assert_eq!(sender("", Tenant::new("acme")), "own@a.example");
     assert_eq!(sender(own.server, Tenant::new("acme")), "own@a.example");
+    assert_eq!(sender("smtp://10.0.0.9.:25/?tls=off", Tenant::new("acme")), "own@a.example");
+    assert_eq!(sender("smtp://acme:secret@10.0.0.9", Tenant::new("acme")), "billing@a.example");
     assert_eq!(sender("", Tenant::default()), "billing@a.example");
     assert_eq!(sender("smtp://acme.example", Tenant::new("acme")), "billing@a.example");
 }
