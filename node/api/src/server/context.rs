@@ -25,7 +25,7 @@ use crate::body::{DeadlineBody, Pace, discard};
 use crate::caller::authenticator::RequestHead;
 use crate::caller::{Caller, Scope};
 use crate::ids::IdGenerator;
-use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, REQUEST_ID_BYTES_MAX, SMALL_BODY_BYTES_MAX};
+use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, REQUEST_ID_BYTES_MAX};
 use crate::metrics::Metrics;
 use crate::{AppState, HttpProblem};
 
@@ -87,13 +87,9 @@ fn authenticate(app: &AppState, request: &Request, access: Access) -> Result<Cal
     }
 }
 
-/// Responds with a problem. Reads the rest of the body first, because closing the connection while
-/// the client is still sending would break it before the client reads the response.
+/// Responds with a problem, after reading the rest of the body.
 async fn refuse(app: &AppState, request: Request, problem: Problem) -> Response {
-    // A proxy takes a broken connection for a node that is down, so this is as much as it may send.
-    let bytes_max = app.config.ingest.encoded_bytes_max.as_usize().saturating_mul(2);
-    let bytes_max = bytes_max.max(SMALL_BODY_BYTES_MAX);
-    discard(&mut request.into_body(), bytes_max, app.config.http.body_rate_min_busy.0).await;
+    discard(&mut request.into_body(), &app.config).await;
     HttpProblem::from(problem).into_response()
 }
 

@@ -138,11 +138,7 @@ async fn post_events(
         // Nothing more is read from a client that was too slow.
         Err(problem) if problem.code == ErrorCode::RequestTimeout => Err(problem.into()),
         Err(problem) => {
-            // The rest of the body is read and discarded, because a client that is still sending
-            // would see a broken connection instead of the response. Twice the limit is enough for
-            // bodies that are slightly too large.
-            let bytes_max = app.config.ingest.encoded_bytes_max.as_usize().saturating_mul(2);
-            discard(&mut body, bytes_max, app.config.http.body_rate_min_busy.0).await;
+            discard(&mut body, &app.config).await;
             Err(problem.into())
         }
     }

@@ -150,10 +150,7 @@ async fn take(
         }
         Err(problem) => {
             if problem.code != ErrorCode::RequestTimeout {
-                // Read and discard the rest of the body. Otherwise a client that is still sending
-                // would see a broken connection instead of the response.
-                let bytes_max = app.config.ingest.encoded_bytes_max.as_usize().saturating_mul(2);
-                discard(&mut body, bytes_max, app.config.http.body_rate_min_busy.0).await;
+                discard(&mut body, &app.config).await;
             }
             Err(problem.into())
         }

@@ -12,6 +12,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tokio::time::{Instant, Sleep};
 
+use crate::config::Config;
 use crate::limits::{BODY_RATE_WINDOW, BODY_RATE_WINDOW_BUSY, SMALL_BODY_BYTES_MAX};
 use crate::request::caller::keyring::{Grant, Keyring};
 
@@ -204,9 +205,18 @@ pub async fn small_body(body: Body) -> Result<Bytes, Problem> {
     }
 }
 
+/// Reads and discards the rest of a refused request. Otherwise a client that is still sending would
+/// see a broken connection instead of the response, and a proxy would take the node for dead.
+/// Twice the limit of a request is enough for bodies that are slightly too large.
+pub async fn discard(body: &mut Body, config: &Config) {
+    let bytes_max = config.ingest.encoded_bytes_max.as_usize().saturating_mul(2);
+    discard_up_to(body, bytes_max.max(SMALL_BODY_BYTES_MAX), config.http.body_rate_min_busy.0)
+        .await;
+}
+
 /// Reads and discards up to `bytes_max` bytes, as long as they arrive at `bytes_per_s_min` or
 /// faster.
-pub async fn discard(body: &mut Body, bytes_max: usize, bytes_per_s_min: u64) {
+async fn discard_up_to(body: &mut Body, bytes_max: usize, bytes_per_s_min: u64) {
     let began = Instant::now();
     let mut read = 0;
     while read <= bytes_max {
@@ -290,7 +300,7 @@ mod tests {
     async fn discard_stops_when_the_body_arrives_too_slowly() {
         let seconds = async |mut body: Body, bytes_max: usize| {
             let began = Instant::now();
-            discard(&mut body, bytes_max, 100).await;
+            discard_up_to(&mut body, bytes_max, 100).await;
             began.elapsed().as_secs()
         };
         assert_eq!(seconds(body(&[]), 1_000).await, 1);
