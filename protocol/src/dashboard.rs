@@ -300,7 +300,7 @@ impl Panel {
                 let asked = self.query.as_ref().ok_or_else(|| missing("query"))?;
                 for (name, asked) in [("query", Some(asked)), ("of", self.of.as_ref())] {
                     if let Some(asked) = asked {
-                        panel_query(asked).map_err(|mut problem| {
+                        check_query(asked, name == "of").map_err(|mut problem| {
                             problem.field = Some(problem.field.map_or_else(
                                 || name.to_owned(),
                                 |field| format!("{name}.{field}"),
@@ -328,6 +328,25 @@ impl Panel {
                 .limit(TEXT_BYTES_MAX as u64));
         }
         Ok(())
+    }
+}
+
+/// Checks a query before it is saved. Refuses what the page would ignore, because the panel would
+/// show other numbers than its author expects.
+fn check_query(asked: &Value, is_whole: bool) -> Result<(), Problem> {
+    if !panel_query(asked)?.group_by.is_empty() && is_whole {
+        return Err(bad("group_by", "`of` is one total, by which all groups are divided"));
+    }
+    let params = QueryParams::from_json(asked)?;
+    let ignored = [
+        ("as_of", "it shows the present numbers"),
+        ("exact", "use a panel with SQL"),
+        ("order", "the largest groups come first"),
+        ("limit", "`top` sets the number of groups"),
+    ];
+    match ignored.into_iter().find(|(name, _)| params.get(name).is_some()) {
+        Some((name, hint)) => Err(bad(name, format!("a panel has no `{name}`: {hint}"))),
+        None => Ok(()),
     }
 }
 
@@ -392,6 +411,8 @@ mod tests {
     #[test]
     fn what_would_be_an_empty_chart_is_refused_with_its_place() {
         for (panel, field, said) in [
+            (json!({"query": {"metric": "a", "limit": 3}}), "panels[0].query.limit", "`top`"),
+            (json!({"of": {"metric": "a", "group_by": "b"}}), "panels[0].of.group_by", "total"),
             (json!({"query": {"metrc": "a"}}), "panels[0].query.metrc", "metric"),
             (json!({"query": {"metric": "a", "agg": "cuont"}}), "panels[0].query.agg", "cuont"),
             (

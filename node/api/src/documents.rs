@@ -83,6 +83,15 @@ pub(crate) fn expected(headers: &HeaderMap, newest: u64) -> Result<u64, Problem>
     version.map_err(|_| Problem::new(ErrorCode::BadParameter, detail).field("If-Match"))
 }
 
+/// The version that a deletion removes: that in `If-Match`, or else the newest.
+///
+/// # Errors
+/// 422 if the header is not a version.
+pub(crate) fn to_delete(headers: &HeaderMap, document: &Document) -> Result<u64, Problem> {
+    let newest = document.newest.version;
+    if headers.contains_key(IF_MATCH) { expected(headers, newest) } else { Ok(newest) }
+}
+
 /// Saves a document in place of version `from`, where 0 means that there is none yet. Without a
 /// body, the document is deleted.
 ///

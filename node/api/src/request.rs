@@ -60,6 +60,18 @@ pub fn once<'a>(pairs: &'a [(String, String)], name: &str) -> Result<Option<&'a 
     }
 }
 
+/// Reads `dry_run`, for a request that has no other parameter.
+///
+/// # Errors
+/// 422 for another parameter, or for a value such as `1`, which must not be taken for false.
+pub fn is_dry_run(uri: &Uri) -> Result<bool, Problem> {
+    let pairs = query_pairs(uri)?;
+    check_names(&pairs, ["dry_run"])?;
+    once(&pairs, "dry_run")?.map_or(Ok(false), str::parse).map_err(|_| {
+        Problem::new(ErrorCode::BadParameter, "`dry_run` is `true` or `false`").field("dry_run")
+    })
+}
+
 pub fn json(value: &impl Serialize) -> Response {
     match serde_json::to_vec(value) {
         Ok(body) => {

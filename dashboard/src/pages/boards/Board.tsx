@@ -17,7 +17,7 @@ import { Now } from "./panels/Now";
 import { OverTime } from "./panels/OverTime";
 import { Ranked } from "./panels/Ranked";
 import { ShareOverTime } from "./panels/ShareOverTime";
-import { listOf, titleOf } from "./questions";
+import { listOf, pictureOf, titleOf } from "./questions";
 
 // Loaded on demand, to keep it out of the initial load.
 const PromQl = lazy(() => import("./panels/PromQl"));
@@ -77,7 +77,9 @@ const PanelOf = memo(function PanelOf({ panel, Actions }: PanelProps) {
   if (panel.kind === "text") return <TextPanel panel={panel} actions={actions} />;
   if (panel.kind === "promql") return <PromQl panel={panel} actions={actions} />;
   if (panel.kind === "sql") return <SqlPanel panel={panel} actions={actions} />;
-  const { query: asked, of } = panel;
+  const asked = panel.query;
+  // Older versions saved groups here, too.
+  const of = panel.of && { ...panel.of, group_by: undefined };
   if (panel.kind !== "query" || !asked) {
     return (
       <TextPanel
@@ -88,7 +90,7 @@ const PanelOf = memo(function PanelOf({ panel, Actions }: PanelProps) {
   }
   const shown = { panel, asked, actions };
   const isGrouped = listOf(asked.group_by).length > 0;
-  switch (panel.picture ?? (isGrouped ? "ranking" : "line")) {
+  switch (pictureOf(panel)) {
     case "now":
       return <Now {...shown} />;
     case "number":

@@ -14,9 +14,9 @@ const VALUES_MAX = 100;
  * URL and applies on other pages, too.
  */
 export function Variables({ of: { variables, panels } }: { of: Dashboard }) {
-  const among = isGuest() ? widestOf(panels) : { metric: "*" };
+  const among = (dimension: string) => (isGuest() ? widestOf(panels, dimension) : { metric: "*" });
   return (variables ?? []).map((variable) => (
-    <Choice key={variable.dimension} among={among} {...variable} />
+    <Choice key={variable.dimension} among={among(variable.dimension)} {...variable} />
   ));
 }
 

@@ -2,7 +2,16 @@ import { describe, expect, it } from "vitest";
 import { type BoardPanel, dashboardSchema } from "../../api/dashboards";
 import { questionSchema } from "../explore/question";
 import type { Place } from "./layout";
-import { aggregatesOf, listOf, namedBy, queryOf, shareOf, titleOf, widestOf } from "./questions";
+import {
+  aggregatesOf,
+  listOf,
+  namedBy,
+  pictureOf,
+  queryOf,
+  shareOf,
+  titleOf,
+  widestOf,
+} from "./questions";
 
 const place = (id: string, x: number, y: number, w = 6, h = 4): Place => ({ id, x, y, w, h });
 
@@ -23,14 +32,25 @@ describe("the values to choose from", () => {
     },
   });
 
+  it("come from a panel that groups by them, if none counts everything", () => {
+    expect(widestOf([panel({ query: { metric: "error" } }), buys], "page").metric).toBe("buy");
+  });
+
+  it("are ranked where each is a share, even if a line was asked for", () => {
+    const line = { ...buys, picture: "line" as const };
+    expect([line, { ...line, of: { metric: "*" } }].map(pictureOf)).toEqual(["line", "ranking"]);
+  });
+
   it("are those of a question that a panel asks", () => {
-    expect(widestOf([panel({ text: "hello" }), buys])).toEqual({
+    expect(widestOf([panel({ text: "hello" }), buys], "plan")).toEqual({
       metric: "buy",
       agg: ["users"],
       groupBy: ["page"],
       filters: ["shop:a"],
     });
-    expect(widestOf([buys, panel({ query: { metric: "error" }, of: { metric: "*" } })])).toEqual({
+    expect(
+      widestOf([buys, panel({ query: { metric: "error" }, of: { metric: "*" } })], "page"),
+    ).toEqual({
       metric: "*",
       agg: ["count"],
     });

@@ -1,7 +1,7 @@
 // Builds a panel's query: the stored one, combined with the page's range, zone, comparison and
 // filters.
 import { conditionOf, dimensionOf, type MetricQuery } from "@tallymesh/react";
-import type { Asked, BoardPanel } from "../../api/dashboards";
+import type { Asked, BoardPanel, Picture } from "../../api/dashboards";
 import { filterInWords } from "../../lib/filterText";
 import { nameInFormula, nameOfValue } from "../explore/question";
 import { spoken } from "./proposal/eventRoles";
@@ -41,15 +41,25 @@ export function queryOf(asked: Asked): MetricQuery {
   };
 }
 
+/** Returns what a panel is drawn as. Shares of several groups have no picture over time. */
+export function pictureOf({ picture, query, of }: BoardPanel): Picture {
+  if (!listOf(query?.group_by).length) return picture ?? "line";
+  const isOverTime = picture === "line" || picture === "bar";
+  return !picture || (of && isOverTime) ? "ranking" : picture;
+}
+
 /**
- * Returns the query whose groups supply a variable's values: that of the broadest panel. A shared
- * link allows no other query.
+ * Returns the query whose groups supply the values of a variable: that of the broadest panel, or
+ * else of one that is known to have this dimension. A shared link allows no other query.
  */
-export function widestOf(panels: readonly BoardPanel[]): MetricQuery {
+export function widestOf(panels: readonly BoardPanel[], dimension: string): MetricQuery {
   const all = panels
     .flatMap(({ query, of }) => [of, query])
     .filter((asked): asked is Asked => asked !== undefined);
-  const asked = all.find((asked) => asked.metric === "*" && !filtersOf(asked).length) ?? all[0];
+  const asked =
+    all.find((asked) => asked.metric === "*" && !filtersOf(asked).length) ??
+    all.find((asked) => listOf(asked.group_by).includes(dimension)) ??
+    all[0];
   const { compare: _, ...question } = queryOf(asked ?? { metric: "*" });
   return question;
 }

@@ -15,7 +15,7 @@ use utoipa_axum::routes;
 
 use crate::caller::Caller;
 use crate::openapi::{ChangeProblems, PageProblems, RemoveProblems, SchemaParameters};
-use crate::request::{check_names, once, query_pairs};
+use crate::request::is_dry_run;
 use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -85,17 +85,7 @@ async fn replace(
     uri: Uri,
     body: Body,
 ) -> Result<Json<Definitions>, HttpProblem> {
-    let pairs = query_pairs(&uri)?;
-    check_names(&pairs, ["dry_run"])?;
-    let is_dry = match once(&pairs, "dry_run")? {
-        None | Some("false") => false,
-        Some("true") => true,
-        Some(_) => {
-            return Err(Problem::new(ErrorCode::BadParameter, "`dry_run` is `true` or `false`")
-                .field("dry_run")
-                .into());
-        }
-    };
+    let is_dry = is_dry_run(&uri)?;
     let wanted: Definitions = json_body(body).await?;
     if !is_dry {
         app.router.prepare_change().await?;

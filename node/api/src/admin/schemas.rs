@@ -24,7 +24,7 @@ use crate::caller::Caller;
 use crate::openapi::{
     ChangeProblems, EventSchema, FoundProblems, PageProblems, RemoveProblems, SchemaParameters,
 };
-use crate::request::{check_names, once, query_pairs};
+use crate::request::is_dry_run;
 use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -193,17 +193,7 @@ async fn register(
     uri: Uri,
     body: Body,
 ) -> Result<Json<Registered>, HttpProblem> {
-    let pairs = query_pairs(&uri)?;
-    check_names(&pairs, ["dry_run"])?;
-    let dry_run = match once(&pairs, "dry_run")? {
-        None | Some("false") => false,
-        Some("true") => true,
-        Some(_) => {
-            return Err(Problem::new(ErrorCode::BadParameter, "`dry_run` is `true` or `false`")
-                .field("dry_run")
-                .into());
-        }
-    };
+    let dry_run = is_dry_run(&uri)?;
     let wanted: Schema = json_body(body).await?;
     if !dry_run {
         app.router.prepare_change().await?;

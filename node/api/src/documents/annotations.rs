@@ -23,6 +23,9 @@ use crate::{App, AppState, HttpProblem, json_body};
 /// Maximum length of a note, in characters. Charts only show its beginning.
 const TEXT_CHARS_MAX: usize = 300;
 const LINK_BYTES_MAX: usize = 1_000;
+/// How often a note is saved again after another request has changed it. The jobs of one
+/// deployment may all send the same id at once.
+const RETRIES_MAX: usize = 16;
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(list, add)).routes(routes!(remove))
@@ -220,21 +223,35 @@ async fn add(
     let id = id.unwrap_or_else(|| format!("{:016x}", app.ids.next() as u64));
     let text = serde_json::to_string(&kept)
         .map_err(|e| Problem::new(ErrorCode::Internal, e.to_string()))?;
-    let before = find(&app, &caller, ANNOTATIONS, &id);
-    let known = all(&app, &caller);
+    let mut saved = save(&app, &caller, &id, &text).await;
+    for _ in 0..RETRIES_MAX {
+        if !saved.as_ref().is_err_and(|problem| problem.code == ErrorCode::Conflict) {
+            break;
+        }
+        app.router.prepare_change().await?;
+        saved = save(&app, &caller, &id, &text).await;
+    }
+    saved?;
+    let made = all(&app, &caller).into_iter().find(|(_, shown)| shown.id == id);
+    Ok(Json(made.ok_or_else(|| gone(&id))?.1))
+}
+
+/// Saves a note in place of the version that this node knows, and makes room for a new one.
+async fn save(app: &App, caller: &Caller, id: &str, text: &str) -> Result<(), Problem> {
+    let before = find(app, caller, ANNOTATIONS, id);
+    let known = all(app, caller);
     if before.is_none()
         && known.len() >= ANNOTATIONS_MAX
         && let Some((_, oldest)) = known.first()
-        && let Some(document) = find(&app, &caller, ANNOTATIONS, &oldest.id)
+        && let Some(document) = find(app, caller, ANNOTATIONS, &oldest.id)
     {
-        change(&app, &caller, (ANNOTATIONS, &oldest.id), document.newest.version, None).await?;
+        change(app, caller, (ANNOTATIONS, &oldest.id), document.newest.version, None).await?;
     }
     let version = before.as_ref().map_or(0, |document| document.newest.version);
     if before.is_none_or(|document| *document.newest.body != *text) {
-        change(&app, &caller, (ANNOTATIONS, &id), version, Some(text.into())).await?;
+        change(app, caller, (ANNOTATIONS, id), version, Some(text.into())).await?;
     }
-    let made = all(&app, &caller).into_iter().find(|(_, shown)| shown.id == id);
-    Ok(Json(made.ok_or_else(|| gone(&id))?.1))
+    Ok(())
 }
 
 fn gone(id: &str) -> Problem {

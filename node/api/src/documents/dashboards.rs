@@ -18,13 +18,13 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::{change, check_name, expected, find, may_write, signed};
+use super::{change, check_name, expected, find, may_write, signed, to_delete};
 use crate::caller::Caller;
 use crate::openapi::{
     FoundProblems, LookupProblems, PageProblems, ReplaceProblems, SchemaParameters,
     VersionParameters,
 };
-use crate::request::{check_names, once, query_pairs};
+use crate::request::{check_names, is_dry_run, once, query_pairs};
 use crate::{App, AppState, HttpProblem, json_body};
 
 pub fn router() -> OpenApiRouter<AppState> {
@@ -181,17 +181,27 @@ async fn get(
     if caller.is_narrowed() {
         // People who view the dashboard through a shared link must not see the names of keys.
         answered.1.0.by = None;
-        answered.1.0.dashboard = without_sql(&written.body)
+        answered.1.0.dashboard = for_links(&written.body)
             .map_err(|e| Problem::new(ErrorCode::Internal, e.to_string()))?;
     }
     Ok(answered)
 }
 
-/// Empties the statements of SQL panels. Links cannot run them, and they may name people.
-fn without_sql(body: &str) -> serde_json::Result<Box<RawValue>> {
+/// Removes what a link must not show: the statements of SQL panels, which it cannot run and which
+/// may name people, and whatever a panel has kept from a time when it was of another kind.
+fn for_links(body: &str) -> serde_json::Result<Box<RawValue>> {
     let mut dashboard: Value = serde_json::from_str(body)?;
     let panels = dashboard.get_mut("panels").and_then(Value::as_array_mut).into_iter().flatten();
-    panels.filter_map(|panel| panel.get_mut("sql")).for_each(|sql| *sql = "".into());
+    for panel in panels.filter_map(Value::as_object_mut) {
+        let kind = panel.get("kind").cloned().unwrap_or_default();
+        let is_now = panel.get("picture").is_some_and(|picture| picture == "now");
+        panel.retain(|field, _| match field.as_str() {
+            "query" | "promql" | "sql" | "text" => kind == *field,
+            "of" => kind == "query" && !is_now,
+            _ => true,
+        });
+        panel.entry("sql").and_modify(|sql| *sql = "".into());
+    }
     to_raw_value(&dashboard)
 }
 
@@ -224,9 +234,7 @@ async fn put(
 ) -> Result<Answered, HttpProblem> {
     may_write(&caller)?;
     check_name(&name)?;
-    let pairs = query_pairs(&uri)?;
-    check_names(&pairs, ["dry_run"])?;
-    let is_dry = once(&pairs, "dry_run")? == Some("true");
+    let is_dry = is_dry_run(&uri)?;
     if !is_dry {
         app.router.prepare_change().await?;
     }
@@ -256,7 +264,7 @@ async fn put(
 /// Delete a dashboard
 ///
 /// Also deletes all of its versions. Its share links stop working permanently, even if a dashboard
-/// with the same name is created later.
+/// with the same name is created later. With `If-Match`, it is deleted only at that version.
 #[utoipa::path(
     delete, path = "/v1/dashboards/{name}", operation_id = "remove_dashboard", tag = "dashboards",
     params(("name" = String, Path, description = "Name of the dashboard.")),
@@ -267,10 +275,11 @@ async fn remove(
     State(app): State<AppState>,
     caller: Caller,
     Path(name): Path<String>,
+    headers: HeaderMap,
 ) -> Result<Answered, HttpProblem> {
     app.router.prepare_change().await?;
     let document = existing(&app, &caller, &name)?;
-    change(&app, &caller, (DASHBOARDS, &name), document.newest.version, None).await?;
+    change(&app, &caller, (DASHBOARDS, &name), to_delete(&headers, &document)?, None).await?;
     Ok(held(&app, &name, &document.newest)?)
 }
 
@@ -332,7 +341,15 @@ async fn restore(
     let document = existing(&app, &caller, &name)?;
     let text = version_of(&document, version)?.body.clone();
     if text != document.newest.body {
+        let text = as_edited(&text).unwrap_or(text);
         change(&app, &caller, (DASHBOARDS, &name), document.newest.version, Some(text)).await?;
     }
     Ok(held(&app, &name, &existing(&app, &caller, &name)?.newest)?)
+}
+
+/// Marks a version that came from a file as an edit, so that `apply` does not undo a return to it.
+/// `None` if it needs no change.
+fn as_edited(body: &str) -> Option<Arc<str>> {
+    let dashboard = serde_json::from_str::<Dashboard>(body).ok().filter(|it| it.applied)?;
+    serde_json::to_string(&Dashboard { applied: false, ..dashboard }).ok().map(Arc::from)
 }

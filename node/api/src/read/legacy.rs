@@ -108,8 +108,10 @@ fn with_filters(
         .find(|(name, _)| name == "name")
         .map_or_else(String::new, |(_, value)| value.clone());
     // Restricted keys must not learn about dimensions of other metrics.
-    let is_defined =
-        |name: &String| caller.may_ask_for(name).is_ok() && definitions.get(name).is_some();
+    let is_link = caller.key.as_ref().is_some_and(|key| !key.record().narrowing.queries.is_empty());
+    let is_defined = |name: &String| {
+        !is_link && caller.may_ask_for(name).is_ok() && definitions.get(name).is_some()
+    };
     let metric = std::iter::once(asked.clone()).chain(singulars(&asked)).find(is_defined);
     let mut dimensions = definitions.dimensions_of(metric.as_deref().unwrap_or_default());
     if metric.is_none() {

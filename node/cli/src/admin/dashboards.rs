@@ -1,5 +1,6 @@
 //! `tallymesh dashboards ...`: exports dashboards to files, for example for Git, and applies files.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use reqwest::Method;
@@ -232,10 +233,11 @@ fn differences(before: &Dashboard, after: &Dashboard) -> String {
     if all.is_empty() { "title, variables or range".to_owned() } else { all.join(", ") }
 }
 
-async fn apply(ApplyArgs { paths, dry_run, force, server }: ApplyArgs) -> Result<(), CliError> {
-    let client = Client::new(&server)?;
-    let mut held_back = 0;
-    for path in files(&paths)? {
+/// Reads and checks all files, so that a mistake in one does not leave the others half applied.
+/// Returns the dashboards by name.
+fn read_all(paths: &[PathBuf]) -> Result<BTreeMap<String, Dashboard>, CliError> {
+    let mut all = BTreeMap::new();
+    for path in files(paths)? {
         let usage = |why: String| CliError::Usage(format!("{}: {why}", path.display()));
         let name = path
             .file_stem()
@@ -243,6 +245,19 @@ async fn apply(ApplyArgs { paths, dry_run, force, server }: ApplyArgs) -> Result
             .ok_or_else(|| usage("invalid file name".to_owned()))?;
         let text = std::fs::read_to_string(&path).map_err(|e| usage(e.to_string()))?;
         let file: Dashboard = serde_json::from_str(&text).map_err(|e| usage(e.to_string()))?;
+        file.check().map_err(|problem| usage(problem.message()))?;
+        if all.insert(name.to_owned(), file).is_some() {
+            return Err(usage(format!("another file is for the dashboard `{name}`, too")));
+        }
+    }
+    Ok(all)
+}
+
+async fn apply(ApplyArgs { paths, dry_run, force, server }: ApplyArgs) -> Result<(), CliError> {
+    let client = Client::new(&server)?;
+    let mut held_back = 0;
+    for (name, file) in read_all(&paths)? {
+        let name = name.as_str();
         let there = match held(&client, name).await {
             Ok(there) => Some(there),
             Err(CliError::Refused(problem)) if problem.code == ErrorCode::NotFound => None,
@@ -288,6 +303,23 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_bad_file_and_two_of_one_name_are_named_before_anything_is_applied() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |folder: &str, title: &str| {
+            let folder = dir.path().join(folder);
+            std::fs::create_dir(&folder).expect("made");
+            let text = json!({"title": title, "panels": []}).to_string();
+            std::fs::write(folder.join("shop.json"), text).expect("written");
+            folder
+        };
+        let paths = [write("a", "A"), write("b", "B"), write("c", "")];
+        assert_eq!(read_all(&paths[..1]).expect("good").len(), 1);
+        let why = |paths| read_all(paths).expect_err("refused").to_string();
+        assert!(why(&paths[..2]).contains("b/shop.json: another file"));
+        assert!(why(&paths[2..]).contains("c/shop.json: "));
+    }
 
     fn dashboard(texts: &[(&str, &str)], applied: bool) -> Dashboard {
         let panels: Vec<Value> = texts

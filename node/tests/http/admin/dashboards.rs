@@ -42,6 +42,10 @@ async fn a_dashboard_has_versions_and_nobody_overwrites_what_he_has_not_seen() {
     );
     assert_eq!(put(&node, "/v1/dashboards/a?dry_run=true", "A", None).await.body["version"], 0);
 
+    assert_eq!(put(&node, "/v1/dashboards/a?dry_run=1", "A", None).await.status, 422);
+    let outdated = node.request(Method::DELETE, SHOP).header(IF_MATCH, &seen);
+    assert_eq!(answer(outdated).await.problem(), (412, "conflict"));
+
     node.restart_with(|_| {}).await;
     let back = node.post_json(&format!("{SHOP}/restore"), &json!({"version": 1})).await;
     assert_eq!(
@@ -61,6 +65,45 @@ async fn a_dashboard_has_versions_and_nobody_overwrites_what_he_has_not_seen() {
     assert_eq!(node.get("/v1/dashboards").await.body["data"].as_array().map(Vec::len), Some(1));
     assert!(answer(node.request(Method::DELETE, SHOP)).await.is_ok());
     assert_eq!(node.get(SHOP).await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_link_neither_sees_nor_runs_what_a_panel_has_kept_from_another_kind() {
+    let node = TestNode::start().await;
+    let panel = json!({
+        "id": "a", "kind": "text", "text": "Hello", "promql": "secret", "query": {"metric": "secret"}
+    });
+    assert!(node.put_json(SHOP, &json!({"title": "Shop", "panels": [panel]})).await.is_ok());
+    let admin = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await.body;
+    let link = node.request(Method::POST, "/v1/keys");
+    let link = link.bearer_auth(admin["key"].as_str().expect("a key"));
+    let link =
+        answer(link.json(&json!({"scopes": ["query"], "queries": ["dashboard:shop"]}))).await;
+    let key = link.body["key"].as_str().expect("a key");
+    let get = async |path: &str| answer(node.request(Method::GET, path).bearer_auth(key)).await;
+    let shown = get(SHOP).await.body.to_string();
+    assert!(shown.contains("Hello") && !shown.contains("secret"), "{shown}");
+    assert_eq!(get("/v1/query?metric=secret&range=1h").await.status, 403);
+    assert_eq!(get("/prometheus/api/v1/query?query=secret").await.status, 400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_return_to_a_version_from_a_file_counts_as_an_edit() {
+    let node = TestNode::start().await;
+    let file = json!({"title": "First", "panels": [], "applied": true});
+    assert_eq!(node.put_json(SHOP, &file).await.body["dashboard"]["applied"], true);
+    assert!(put(&node, SHOP, "Second", Some("*")).await.is_ok());
+    let back = node.post_json(&format!("{SHOP}/restore"), &json!({"version": 1})).await;
+    assert_eq!(back.body["dashboard"], json!({"title": "First", "panels": []}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_that_add_the_same_annotation_at_once_all_succeed() {
+    let node = TestNode::start().await;
+    let notes = [1, 2, 3, 4].map(|job| json!({"id": "release", "text": format!("job {job}")}));
+    let sent = notes.iter().map(|note| node.post_json("/v1/annotations", note));
+    let answers = futures::future::join_all(sent).await;
+    assert!(answers.iter().all(|answer| answer.is_ok()), "{answers:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

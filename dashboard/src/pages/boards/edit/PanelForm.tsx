@@ -9,7 +9,7 @@ import { eventsFirst } from "../../../components/matching";
 import { Picker } from "../../../components/Picker";
 import { useView } from "../../../search/useView";
 import { AGGREGATES, aggregatesBy, dimensionsOf, nameInFormula } from "../../explore/question";
-import { filtersOf, listOf, titleOf, wantedBy } from "../questions";
+import { filtersOf, listOf, pictureOf, titleOf, wantedBy } from "../questions";
 import { FilterForm } from "./FilterForm";
 import { Labelled, MoreForm } from "./MoreForm";
 
@@ -185,7 +185,7 @@ function Numbers({
     ...eventsFirst(known).map((metric) => ({ value: metric.name, hint: metric.description })),
   ];
   const nameOf = (metric: string) => (metric === "*" ? "every event" : metric);
-  const picture = panel.picture ?? (groups.length ? "ranking" : "line");
+  const picture = pictureOf(panel);
   const ask = (change: Partial<Asked>) => {
     const query = { ...asked, ...change } as Asked;
     const fit = fitting(picture, listOf(query.group_by).length > 0);
@@ -278,6 +278,7 @@ function Numbers({
         <legend className="sr-only">Picture</legend>
         {Object.entries(PICTURES)
           .filter(([, { of }]) => of === "any" || (of === "groups") === groups.length > 0)
+          .filter(([value]) => pictureOf({ ...panel, picture: value as Picture }) === value)
           // The "Now" chart cannot show a formula.
           .filter(([value]) => value !== "now" || !asked.formula)
           .map(([value, { name, icon }]) => (

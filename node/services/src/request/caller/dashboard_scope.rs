@@ -9,7 +9,7 @@ use tallymesh_protocol::tenant::Tenant;
 
 use tallymesh_protocol::dashboard::{DASHBOARDS, panel_query};
 use tallymesh_protocol::filter::Filter;
-use tallymesh_protocol::query::request::MetricQuery;
+use tallymesh_protocol::query::request::{Aggregate, MetricQuery};
 
 /// Prefix of dashboard names among the `queries` of a key. Older builds treat them as unknown
 /// ready-made queries, and refuse every query with that key.
@@ -34,9 +34,33 @@ struct DashboardQueries {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct PanelQueries {
+    /// Decides which of the other fields the page shows. The rest may be left from another kind.
+    kind: String,
+    picture: String,
     query: Option<Value>,
     of: Option<Value>,
     promql: Option<String>,
+}
+
+impl PanelQueries {
+    /// The queries whose answers the page shows. It ignores groups that it cannot draw.
+    fn shown(&self) -> Vec<MetricQuery> {
+        let parse = |asked: &Option<Value>| panel_query(asked.as_ref()?).ok();
+        let total = |query| MetricQuery { group_by: Vec::new(), ..query };
+        let Some(query) = parse(&self.query).filter(|_| self.kind == "query") else {
+            return Vec::new();
+        };
+        let of = parse(&self.of).map(total);
+        match self.picture.as_str() {
+            "now" => {
+                let people = [Aggregate::Users, Aggregate::Sessions];
+                let aggregates = [&query.aggregates[..], &people].concat();
+                vec![MetricQuery { aggregates, ..total(query) }]
+            }
+            "number" => [total(query)].into_iter().chain(of).collect(),
+            _ => [query].into_iter().chain(of).collect(),
+        }
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -85,7 +109,7 @@ impl DashboardScope {
         self.dashboards()
             .iter()
             .flat_map(|dashboard| &dashboard.panels)
-            .any(|panel| panel.promql.as_deref() == Some(text))
+            .any(|panel| panel.kind == "promql" && panel.promql.as_deref() == Some(text))
     }
 }
 
@@ -100,7 +124,10 @@ impl DashboardQueries {
         let is_variable = |dimension: &String| {
             self.variables.iter().any(|variable| variable.dimension == *dimension)
         };
-        let is_chosen = |filter: &Filter| own.contains(filter) || is_variable(&filter.dimension);
+        // A pattern could spell out a value that is too long to be shown.
+        let is_chosen = |filter: &Filter| {
+            own.contains(filter) || (filter.like.is_none() && is_variable(&filter.dimension))
+        };
         let is_of = |panel: &MetricQuery| {
             (&query.metric, &query.formula) == (&panel.metric, &panel.formula)
                 && (&query.value, &query.users_of) == (&panel.value, &panel.users_of)
@@ -115,8 +142,10 @@ impl DashboardQueries {
                 && query.filters.iter()
                     .all(|filter| panel.filters.contains(filter) || is_chosen(filter))
         };
-        let mut asked = self.panels.iter().flat_map(|panel| [&panel.query, &panel.of]).flatten();
-        asked.any(|asked| panel_query(asked).is_ok_and(|panel| is_of(&panel)))
+        // With `as_of`, totals could be taken apart into single events.
+        query.as_of_ms.is_none()
+            && !query.exact
+            && self.panels.iter().flat_map(PanelQueries::shown).any(|panel| is_of(&panel))
     }
 }
 
@@ -135,7 +164,11 @@ mod tests {
             "group_by": ["page"]
         });
         let panels = json!([
-            {"query": &errors, "of": {"metric": "*"}}, {"query": {"formula": "buy / view"}}
+            {"kind": "query", "query": &errors, "of": {"metric": "*"}},
+            {"kind": "query", "query": {"formula": "buy / view"}},
+            {"kind": "text", "query": {"metric": "purchase"}},
+            {"kind": "query", "picture": "number", "query": {"metric": "a", "group_by": ["mail"]}},
+            {"kind": "query", "picture": "now", "query": {"metric": "b"}},
         ]);
         let dashboard = json!({"panels": panels, "variables": [{"dimension": "country"}]});
         let dashboard: DashboardQueries = serde_json::from_value(dashboard).expect("reads");
@@ -160,10 +193,12 @@ mod tests {
             json!({"metric": "*", "step": "1m"}),
             json!({"metric": "*", "group_by": ["country"], "limit": 50}),
             json!({"formula": "buy / view", "step": "1d"}),
+            json!({"metric": "a"}),
+            json!({"metric": "b", "agg": ["users", "sessions"]}),
         ] {
             assert!(asks(good.clone()), "{good}");
         }
-        let one = json!({"panels": [{"query": errors}], "variables": [{"dimension": "country"}]});
+        let one = json!({"panels": [{"kind": "query", "query": errors}], "variables": [{"dimension": "country"}]});
         let one: DashboardQueries = serde_json::from_value(one).expect("reads");
         let by_country = |of: Value| one.asks(&panel_query(&of).expect("a query"), &[]);
         assert!(by_country(
@@ -175,6 +210,9 @@ mod tests {
         );
         for bad in [
             json!({"metric": "purchase"}),
+            json!({"metric": "a", "group_by": ["mail"]}),
+            json!({"metric": "a", "as_of": "2026-01-01T00:00:00Z"}),
+            json!({"metric": "a", "filter": ["country^=G"]}),
             json!({"metric": "*", "agg": "sum"}),
             json!({"metric": "*", "group_by": ["page"]}),
             json!({"metric": "*", "filter": ["event:error"], "group_by": ["user_id"]}),
