@@ -265,8 +265,11 @@ impl Engine {
         let scans = Arc::new(Scans::default());
         let make = || {
             let state = self.session(asked, &scans)?;
-            let statement = state.sql_to_statement(&asked.sql, &Dialect::PostgreSQL)?;
+            let mut statement = state.sql_to_statement(&asked.sql, &Dialect::PostgreSQL)?;
             check_set_operations(&statement)?;
+            if !asked.parameters.is_empty() {
+                crate::plan::parameters::prepare(&mut statement, asked);
+            }
             let (plan, shape) = match &asked.client {
                 Some(client) => postgres::plan(&state, statement, client)?,
                 // Tables are in memory, so this never waits.

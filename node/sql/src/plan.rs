@@ -2,6 +2,7 @@
 //! node.
 
 pub mod leaf;
+pub mod parameters;
 pub mod rewrites;
 pub mod scans;
 pub mod settings;

@@ -8,7 +8,7 @@
 mod catalog;
 mod dialect;
 mod empty;
-mod expressions;
+pub mod expressions;
 mod known;
 mod lookup;
 mod names;

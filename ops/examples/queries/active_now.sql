@@ -4,4 +4,4 @@
 -- parameter last: interval = 5m
 select count(distinct session_id) as sessions, users("user") as people
 from events
-where time > now() - $last::interval
+where time > now() - $last

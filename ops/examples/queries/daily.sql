@@ -7,6 +7,6 @@
 select time::date as day, metric as event, users(users) as people, sum(events) as events
 from rollups_1d
 where source = $source and not defined
-  and time >= $start::date and time < coalesce($end::date, current_date) + interval '1 day'
+  and time >= $start and time < coalesce($end, current_date) + interval '1 day'
 group by time, metric
 order by time, metric

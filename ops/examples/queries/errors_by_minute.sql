@@ -7,6 +7,6 @@ select time as minute,
   sum(events) as events,
   round(100.0 * coalesce(sum(events) filter (where metric = 'error_occurred'), 0) / sum(events), 2) as percent
 from rollups_1m
-where not defined and time > now() - $last::interval
+where not defined and time > now() - $last
 group by time
 order by time

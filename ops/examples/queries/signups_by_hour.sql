@@ -8,6 +8,6 @@ select time as hour,
   round(100.0 * coalesce(sum(events) filter (where metric = 'signup_completed'), 0)
     / sum(events) filter (where metric = 'signup_started'), 1) as percent
 from rollups_1h
-where metric in ('signup_started', 'signup_completed') and not defined and time > now() - $last::interval
+where metric in ('signup_started', 'signup_completed') and not defined and time > now() - $last
 group by time
 order by time

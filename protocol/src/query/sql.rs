@@ -120,6 +120,15 @@ pub enum Format {
     Arrow,
 }
 
+/// The type of a parameter whose value is passed as a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TimeType {
+    Timestamp,
+    Date,
+    Interval,
+}
+
 /// An SQL statement with its limits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SqlStatement {
@@ -131,6 +140,9 @@ pub struct SqlStatement {
     pub sql: String,
     /// Parameters by name, without the `$`.
     pub parameters: BTreeMap<String, Value>,
+    /// The parameters that are not texts, although their values are.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub types: BTreeMap<String, TimeType>,
     /// Settings for this statement, such as [`METRIC_ENGINE`].
     pub settings: BTreeMap<String, Value>,
     pub format: Format,

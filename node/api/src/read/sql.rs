@@ -103,7 +103,7 @@ async fn post_sql(
         settings: asked.settings,
         format,
         rows_max: asked.max_rows,
-        client: None,
+        ..SqlQuery::default()
     };
     let _own_place = app.queries.admit_client(&caller)?;
     let began = app.monotonic();

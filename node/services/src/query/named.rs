@@ -103,11 +103,13 @@ impl Header {
         }
         let Some((name, value)) = said.split_once(':') else { return Ok(()) };
         let value = value.trim();
-        match name.trim() {
+        match name.trim().to_ascii_lowercase().as_str() {
             "title" => value.clone_into(&mut self.title),
             // The description may span several lines.
             "about" if self.about.is_empty() => value.clone_into(&mut self.about),
             "about" => self.about.extend([" ", value]),
+            // A sentence may begin like this, too.
+            "cache" if name.trim() != "cache" && value.parse::<Period>().is_err() => {}
             "cache" => {
                 let ttl: Period = value
                     .parse()
@@ -146,6 +148,8 @@ mod tests {
             (&source.default, source.about.as_str()),
             (&Some(json!(null)), "web, mobile or api")
         );
+        assert_eq!(Header::read("-- Cache: 5m\nselect 1").expect("good").ttl, Period::minutes(5));
+        assert_eq!(Header::read("-- Cache: as usual\nselect 1").expect("good").ttl, TTL_DEFAULT);
         assert_eq!(Header::read("select 1").expect("needs none").ttl, TTL_DEFAULT);
     }
 

@@ -40,7 +40,7 @@ use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::key::DEFAULT_DIMENSIONS;
 use tallymesh_protocol::query::sql::{
     ASK, DESCRIBE, Format, Kind, NO_COLUMN, NoteIncomplete, PgClient, PropertyColumn,
-    RetainedSince, SqlStatement, Table, Windows, short_name,
+    RetainedSince, SqlStatement, Table, TimeType, Windows, short_name,
 };
 use tallymesh_protocol::retention::FOREVER;
 use tallymesh_protocol::tenant::Tenant;
@@ -81,6 +81,8 @@ const WAITERS_MAX: usize = 64;
 pub struct SqlQuery {
     pub sql: String,
     pub parameters: BTreeMap<String, Value>,
+    /// See [`SqlStatement::types`].
+    pub types: BTreeMap<String, TimeType>,
     /// Settings of the session; see [`METRIC_ENGINE`](tallymesh_protocol::sql::METRIC_ENGINE).
     pub settings: BTreeMap<String, Value>,
     pub format: Format,
@@ -277,6 +279,7 @@ impl Sql {
             scope: self.hasher.hash_one(tenant.as_str()),
             sql: question.sql.clone(),
             parameters: question.parameters.clone(),
+            types: question.types.clone(),
             settings: question.settings.clone(),
             format: question.format,
             rows_max: question.rows_max.unwrap_or(self.config.rows_max).min(self.config.rows_max),

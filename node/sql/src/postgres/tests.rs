@@ -82,6 +82,7 @@ impl Bench {
             scope: 0,
             sql: sql.to_owned(),
             parameters: BTreeMap::new(),
+            types: BTreeMap::new(),
             settings: BTreeMap::new(),
             format: Format::Json,
             rows_max: 500,

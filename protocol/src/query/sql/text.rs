@@ -13,6 +13,7 @@ pub fn part(text: &[u8]) -> Option<usize> {
     match text {
         // A doubled quote ends one quoted text and begins the next.
         [quote @ (b'\'' | b'"'), ..] => behind(1, &[*quote]),
+        [b'$', b'$', ..] => behind(2, b"$$"),
         [b'-', b'-', ..] => behind(2, b"\n"),
         [b'/', b'*', ..] => behind(2, b"*/"),
         _ => Some(1),
@@ -39,7 +40,7 @@ const fn is_of_name(byte: u8) -> bool {
 pub fn parameters(text: &str) -> BTreeSet<&str> {
     let (bytes, mut at, mut found) = (text.as_bytes(), 0, BTreeSet::new());
     while at < bytes.len() {
-        if bytes[at] != b'$' {
+        if bytes[at] != b'$' || bytes[at..].starts_with(b"$$") {
             at += part(&bytes[at..]).unwrap_or(bytes.len() - at);
             continue;
         }
@@ -60,7 +61,7 @@ mod tests {
 
     #[test]
     fn values_are_open_outside_of_quotations_and_comments() {
-        let text = "select $a, '$b''$c', \"$d\" -- $e\n, $a || $f_1 /* $g */, $1, ü$h, '$open";
+        let text = "select $a, '$b''$c', \"$d\" -- $e\n, $a || $f_1 /* $g */, $1, $$ it's $i $$, ü$h, '$open";
         assert_eq!(parameters(text).into_iter().collect::<Vec<_>>(), ["a", "f_1", "h"]);
     }
 }

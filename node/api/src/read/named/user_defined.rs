@@ -21,7 +21,7 @@ use utoipa::ToSchema;
 
 use super::{NAMES, NamedQuery};
 use crate::caller::Caller;
-use crate::documents::{change, expected, find, may_write, signed};
+use crate::documents::{change, expected, find, may_write, signed, to_delete};
 use crate::limits::RETRY_AFTER_MS;
 use crate::named::library::{
     NAME_BYTES_MAX, Origin, QUERIES, Saved, StoredQuery, is_name, text_of,
@@ -229,13 +229,19 @@ impl Engine for NodeSql<'_> {
     ) -> BoxFuture<'a, Result<EncodedRows, Problem>> {
         let Self(app) = self;
         Box::pin(async move {
-            let Statement { sql, parameters, format } = statement;
+            let Statement { sql, parameters, types, format } = statement;
             let began = app.monotonic();
             let answer = app
                 .sql
                 .ask(
                     caller,
-                    SqlQuery { sql: sql.to_string(), parameters, format, ..SqlQuery::default() },
+                    SqlQuery {
+                        sql: sql.to_string(),
+                        parameters,
+                        types,
+                        format,
+                        ..SqlQuery::default()
+                    },
                 )
                 .await?;
             let took = app.monotonic().saturating_sub(began);
@@ -284,7 +290,8 @@ pub async fn answer(
         .named
         .answers
         .get(engine, caller, statement, ttl.unwrap_or_default(), app.monotonic(), deletions)
-        .await?;
+        .await
+        .map_err(|problem| without_data(caller, name, problem))?;
     let control = if left.as_secs() == 0 {
         "no-cache".to_owned()
     } else {
@@ -301,6 +308,16 @@ pub async fn answer(
     ];
     let receipt = answered.receipt.map(|receipt| [(RECEIPT, receipt)]);
     Ok((headers, receipt, answered.body).into_response())
+}
+
+/// Hides why a statement has failed from a key that may only run certain queries. The engine quotes
+/// values of events, and lists columns.
+fn without_data(caller: &Caller, name: &str, problem: Problem) -> Problem {
+    if !caller.is_narrowed() || problem.code.is_retryable() {
+        return problem;
+    }
+    let detail = format!("`{name}` has failed: run it with a key without restrictions to see why");
+    Problem::new(problem.code, detail)
 }
 
 /// Parses the values of a request. Missing ones get the default in the query's text.
@@ -355,12 +372,14 @@ fn statement(
         };
         parameters.insert(open.clone(), default.clone());
     }
-    Ok(Statement { sql, parameters, format })
+    let typed = |of: &Parameter| Some((of.name.clone(), of.kind.cast()?));
+    let types = header.parameters.iter().filter_map(typed).collect();
+    Ok(Statement { sql, parameters, types, format })
 }
 
 /// The SQL in the body of a request: either the text itself, or a JSON object with it.
 fn sql_in(body: &[u8]) -> Result<String, Problem> {
-    let text = std::str::from_utf8(body)
+    let text = std::str::from_utf8(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body))
         .map_err(|e| Problem::new(ErrorCode::BadJson, format!("the text is not UTF-8: {e}")))?;
     if text.trim().is_empty() {
         return Err(Problem::new(ErrorCode::EmptyBody, "send the SQL, or {\"sql\": \"…\"}"));
@@ -439,7 +458,7 @@ pub(super) async fn put_named(
 
 /// Delete a saved query
 ///
-/// Also deletes all of its versions.
+/// Also deletes all of its versions. With `If-Match`, it is deleted only at that version.
 #[utoipa::path(delete, path = "/v1/named/{query}", operation_id = "remove_named", tag = "query",
     params(("query" = String, Path, description = "Name of the query.")),
     responses((status = 200, description = "The deleted query.", body = Listed), ReplaceProblems))]
@@ -447,6 +466,7 @@ pub(super) async fn remove_named(
     State(app): State<AppState>,
     caller: Caller,
     Path(name): Path<String>,
+    headers: HeaderMap,
 ) -> Result<Json<Listed>, HttpProblem> {
     app.router.prepare_change().await?;
     let found = existing(&app, &caller, &name).await?;
@@ -454,7 +474,7 @@ pub(super) async fn remove_named(
         let detail = format!("`{name}` is a file on this node: delete the file instead");
         return Err(Problem::new(ErrorCode::BadParameter, detail).field("query").into());
     };
-    change(&app, &caller, (QUERIES, &name), document.newest.version, None).await?;
+    change(&app, &caller, (QUERIES, &name), to_delete(&headers, document)?, None).await?;
     Ok(Json(listed(&found)))
 }
 

@@ -166,9 +166,10 @@ async fn read_text(path: &Path) -> io::Result<Arc<str>> {
     }
     let file = tokio::fs::File::open(path).await?;
     let mut bytes = Vec::new();
-    // One byte more than allowed, so that a longer text is refused and not truncated.
-    file.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).await?;
-    Ok(String::from_utf8_lossy(&bytes).into())
+    // More than allowed, even without a byte order mark, so that a longer text is refused and not
+    // truncated.
+    file.take(TEXT_BYTES_MAX as u64 + 4).read_to_end(&mut bytes).await?;
+    Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes)).into())
 }
 
 async fn names_in(dir: &Path) -> io::Result<Vec<String>> {

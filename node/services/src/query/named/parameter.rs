@@ -4,6 +4,7 @@ use jiff::civil::Date;
 use serde::Serialize;
 use serde_json::Value;
 use tallymesh_protocol::query::request::{Zone, moment};
+use tallymesh_protocol::sql::TimeType;
 use tallymesh_protocol::time::rfc3339;
 use utoipa::ToSchema;
 
@@ -61,6 +62,16 @@ impl Kind {
 
     pub fn as_str(self) -> &'static str {
         Self::ALL.iter().find(|(_, kind)| *kind == self).map_or("text", |(name, _)| name)
+    }
+
+    /// The type that a value has in SQL, if it is passed as a text.
+    pub fn cast(self) -> Option<TimeType> {
+        match self {
+            Self::Timestamp => Some(TimeType::Timestamp),
+            Self::Date => Some(TimeType::Date),
+            Self::Interval => Some(TimeType::Interval),
+            Self::Text | Self::Integer | Self::Number | Self::Boolean => None,
+        }
     }
 
     /// # Errors
@@ -151,7 +162,10 @@ impl Parameter {
         };
         let default = match default {
             None => None,
-            Some("null") => Some(Value::Null),
+            Some(text) if text.eq_ignore_ascii_case("null") => Some(Value::Null),
+            Some(text) if text.starts_with('"') => {
+                return Err(format!("the default of `{name}`: quote it as in SQL, with '…'"));
+            }
             Some(text) => {
                 let text = bare(text).unwrap_or_else(|| text.to_owned());
                 Some(kind.value(&text).map_err(|why| format!("the default of `{name}`: {why}"))?)
@@ -200,6 +214,8 @@ mod tests {
         let read = |text: &str| Parameter::read(text).expect(text).default;
         assert_eq!(read("a: text = 'it''s null'"), Some(json!("it's null")));
         assert_eq!(read("a: text = 'a -- b' -- what it's for"), Some(json!("a -- b")));
+        assert_eq!(read("a: text = NULL"), Some(json!(null)));
+        assert!(Parameter::read("a: text = \"web\"").is_err());
         assert_eq!(read("a: text = it's -- a = 'b'"), Some(json!("it's")));
         assert_eq!(
             (read("a: text = ''"), read("a: text = null"), read("a: text")),

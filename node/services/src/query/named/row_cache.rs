@@ -12,6 +12,7 @@ use moka::future::Cache;
 use serde_json::Value;
 use tallymesh_protocol::error::Problem;
 pub use tallymesh_protocol::sql::Format;
+use tallymesh_protocol::sql::TimeType;
 use tallymesh_protocol::tenant::Tenant;
 
 use crate::documents::replays::Stamp;
@@ -25,6 +26,8 @@ const CACHE_BYTES_MAX: u64 = 64 << 20;
 pub struct Statement {
     pub sql: Arc<str>,
     pub parameters: BTreeMap<String, Value>,
+    /// The types of parameters that JSON lacks. They follow from `sql`.
+    pub types: BTreeMap<String, TimeType>,
     pub format: Format,
 }
 

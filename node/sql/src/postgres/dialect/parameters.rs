@@ -4,13 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use datafusion::sql::parser::Statement;
-use datafusion::sql::sqlparser::ast::{
-    BinaryOperator, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Value,
-    visit_expressions,
-};
+use datafusion::sql::sqlparser::ast::{Expr, Value, visit_expressions};
 
+use crate::plan::parameters::for_each_name;
 use crate::postgres::expressions::{null, place, text};
-use crate::postgres::names::folded;
 use crate::postgres::{UTC, types};
 
 /// Returns the highest parameter number.
@@ -32,32 +29,11 @@ pub fn placeholders(statement: &Statement) -> usize {
 /// Puts a text in place of parameters that name a property or a time zone, so that a statement can
 /// be described. Those have to be known for a plan, but do not change its columns.
 pub fn stand_in_for_names(expr: &mut Expr) {
-    use BinaryOperator::{Arrow, HashArrow, HashLongArrow, LongArrow};
-    let name = match expr {
-        Expr::AtTimeZone { time_zone, .. } => time_zone,
-        Expr::BinaryOp { op: Arrow | LongArrow | HashArrow | HashLongArrow, right, .. } => right,
-        Expr::Function(Function { name, args: FunctionArguments::List(list), .. }) => {
-            let name = name.0.last().and_then(|part| part.as_ident()).map(folded);
-            match (name.as_deref(), &mut list.args[..]) {
-                (Some("timezone"), [FunctionArg::Unnamed(FunctionArgExpr::Expr(zone)), _])
-                | (Some("date_trunc"), [_, _, FunctionArg::Unnamed(FunctionArgExpr::Expr(zone))]) => {
-                    zone
-                }
-                _ => return,
-            }
+    for_each_name(expr, &|name| {
+        if place(name).is_some() {
+            *name = text(UTC);
         }
-        _ => return,
-    };
-    stand_in(name);
-}
-
-fn stand_in(name: &mut Expr) {
-    match name {
-        Expr::Nested(inner) | Expr::Cast { expr: inner, .. } => stand_in(inner),
-        Expr::Array(path) => path.elem.iter_mut().for_each(stand_in),
-        name if place(name).is_some() => *name = text(UTC),
-        _ => {}
-    }
+    });
 }
 
 /// Parameter types that the statement itself implies, by index from 0.

@@ -26,7 +26,7 @@ impl Engine for Echo {
     fn answer<'a>(
         &'a self,
         _: &'a Caller,
-        Statement { sql, parameters, format }: Statement,
+        Statement { sql, parameters, format, .. }: Statement,
     ) -> BoxFuture<'a, Result<EncodedRows, Problem>> {
         let asked = self.0.fetch_add(1, Ordering::Relaxed) + 1;
         Box::pin(async move {
@@ -224,6 +224,7 @@ async fn a_saved_query_has_versions_and_nobody_overwrites_what_he_has_not_seen()
     }
     let remove = |name: &str| node.request(Method::DELETE, &format!("/v1/named/{name}"));
     assert_eq!(answer(remove("daily")).await.problem(), (422, "bad_parameter"), "a file stays");
+    assert_eq!(answer(remove("top").header("if-match", "\"1\"")).await.status, 412);
     assert!(answer(remove("top")).await.is_ok());
     assert_eq!(node.get("/v1/named/top").await.problem(), (404, "not_found"));
 }
@@ -275,6 +276,59 @@ async fn a_key_may_be_for_one_query_alone() {
             .problem(),
         (422, "bad_parameter")
     );
+}
+
+async fn save(node: &TestNode, name: &str, sql: String) {
+    let saved = answer(node.request(Method::PUT, &format!("/v1/named/{name}")).body(sql)).await;
+    assert!(saved.is_ok(), "{saved:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parameters_are_times_without_a_cast_and_may_name_a_zone_or_a_property() {
+    let Some(node) = with_sql(|_| {}).await else { return };
+    let time_ms = node.node().app().now_ms() - 1_000;
+    let event = json!({"event": "a", "plan": "pro", "timestamp": time_ms});
+    assert!(node.post_json("/v1/events", &event).await.is_ok());
+    let noon = "a: timestamp = 2026-01-31T12:00:00Z";
+    let cases = [
+        ("a: interval = 1h", "$a <= interval '2 days'"),
+        ("a: interval = 1h", "time > now() - $a"),
+        ("a: interval = 1h", "time > now() - $a::interval"),
+        (noon, "$a < '2026-01-31T12:00:00.500Z'"),
+        (noon, "$a + interval '12 hours' = '2026-02-01T00:00:00Z'"),
+        (noon, "$a::date::text = '2026-01-31' and ($a)::text = '2026-01-31T12:00:00Z'"),
+        ("a: timestamp = null", "$a is null or time < $a"),
+        ("a: date = 2026-01-31", "$a + 1 = '2026-02-01' and $a::text = '2026-01-31' and time > $a"),
+        ("a: text = plan", "properties->>$a = 'pro'"),
+        (
+            "a: text = Asia/Tokyo",
+            "date_trunc('day', time, $a) = date_trunc('day', time, 'Asia/Tokyo')",
+        ),
+        ("a: text = Asia/Tokyo", "time at time zone $a = time at time zone 'Asia/Tokyo'"),
+    ];
+    for (at, (parameter, condition)) in cases.into_iter().enumerate() {
+        let sql =
+            format!("\u{feff}-- parameter {parameter}\nselect event from events where {condition}");
+        save(&node, &format!("q{at}"), sql).await;
+        let answer = node.get(&format!("/v1/named/q{at}")).await;
+        assert_eq!(answer.body["rows"], json!([["a"]]), "{condition}: {answer:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_show_no_values_to_a_key_for_one_query() {
+    let Some(node) = with_sql(|_| {}).await else { return };
+    assert!(node.post_json("/v1/events", &json!({"event": "a", "amount": "secret"})).await.is_ok());
+    save(&node, "sum", "select sum((properties->>'amount')::double) from events".to_owned()).await;
+    let admin = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await.body;
+    let admin = admin["key"].as_str().expect("a key");
+    let one = node.request(Method::POST, "/v1/keys").bearer_auth(admin);
+    let one = answer(one.json(&json!({"scopes": ["query"], "queries": ["sum"]}))).await.body;
+    for (key, is_shown) in [(admin, true), (one["key"].as_str().expect("a key"), false)] {
+        let failed = answer(node.request(Method::GET, "/v1/named/sum").bearer_auth(key)).await;
+        let shows = failed.body.to_string().contains("secret");
+        assert_eq!((failed.status, shows), (422, is_shown), "{failed:?}");
+    }
 }
 
 /// The query files of `make demo`, answered by the real SQL program.
