@@ -31,6 +31,7 @@ use crate::hot::HotEvents;
 use crate::key::{KeyView, MetricKind, begin_key, encode_key, end_key};
 use crate::limits::{DERIVED_BYTES_MAX, PART_BYTES_MAX, RAW_REQUEST_BYTES_MAX};
 use crate::profile::Profile;
+use crate::query::events::passes_whole;
 use crate::retention::OwnRetention;
 use crate::sampling::Sampling;
 use crate::tenant::Tenant;
@@ -528,7 +529,7 @@ impl<'r> FieldReader<'r, '_> {
     fn pass(&self, definition: &CompiledDefinition) -> bool {
         definition.filters.iter().all(|(field, filter)| match field {
             FieldRef::Value => filter.matches_number(self.event.value),
-            field => filter.matches(self.text(field).as_deref()),
+            field => passes_whole(filter, self.text(field).as_deref()),
         })
     }
 

@@ -58,8 +58,9 @@ impl AcceptedTimes {
             ""
         };
         let detail = format!(
-            "{} is older than the {days:.0} days that are kept: {what}raise `retention.day` to \
-             count it",
+            "{} is older than the {days:.0} days that are kept: {what}start a new cluster with a \
+             longer `retention.day`, `hour` and `minute`. Raising them here counts it, too, but \
+             answers about that time are marked as incomplete",
             rfc3339(time_ms)
         );
         Rejection::new(RejectCode::Expired, Some("timestamp"), detail)

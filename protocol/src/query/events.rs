@@ -242,6 +242,10 @@ pub struct FoundEvents {
     pub kept_since_ms: Option<i64>,
     /// Whether history files were read.
     pub has_read_files: bool,
+    /// The time and number of the newest event that may or may not match, because it was stored
+    /// without its properties. Older builds do not send it.
+    #[serde(default)]
+    pub unjudged: Option<(i64, u64)>,
 }
 
 /// What a page of events covers.
@@ -270,6 +274,11 @@ pub struct EventsReceipt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub lost: Option<Lost>,
+    /// True if some events of this page's time were stored without their properties, so that a
+    /// filter or `search` could not judge them. They are treated as events without properties.
+    /// Absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub properties_omitted: bool,
     /// Amount of data that was read, in bytes.
     pub scanned_bytes: u64,
     /// Where the events were read from: `raw` for the shards, `files` for history files.
@@ -439,6 +448,7 @@ impl PreparedEvents {
         let (mut events, mut answered, mut failed) = (Vec::new(), 0, Vec::new());
         // The position before which at least one shard has not searched yet.
         let mut rest: Option<Place> = None;
+        let mut unjudged: Option<Place> = None;
         let (mut scanned_bytes, mut kept_since_ms, mut has_read_files) = (0, None, false);
         for (shard, answer) in answers {
             let found = match answer {
@@ -450,19 +460,13 @@ impl PreparedEvents {
                 }
             };
             answered += 1;
-            rest = rest.max(found.rest.map(|(time_ms, number)| Place {
-                time_ms,
-                shard: shard.0,
-                number,
-            }));
+            let in_shard = |(time_ms, number)| Place { time_ms, shard: shard.0, number };
+            rest = rest.max(found.rest.map(in_shard));
+            unjudged = unjudged.max(found.unjudged.map(in_shard));
             scanned_bytes += found.scanned_bytes;
             kept_since_ms = kept_since_ms.max(found.kept_since_ms);
             has_read_files |= found.has_read_files;
-            let place = |event: &FoundEvent| Place {
-                time_ms: event.time_ms,
-                shard: shard.0,
-                number: event.number,
-            };
+            let place = |event: &FoundEvent| in_shard((event.time_ms, event.number));
             events.extend(found.events.into_iter().map(|event| (place(&event), event.record)));
         }
         if answered < shards && (self.partial == Partial::Fail || answered == 0) {
@@ -490,6 +494,7 @@ impl PreparedEvents {
                 searched_to: next.filter(|_| !is_full).map(|place| rfc3339(place.time_ms)),
                 kept_since: kept_since_ms.map(rfc3339),
                 lost: None,
+                properties_omitted: unjudged.is_some() && unjudged >= next,
                 scanned_bytes,
                 sources: [Some("raw"), has_read_files.then_some("files")]
                     .into_iter()

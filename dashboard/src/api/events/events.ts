@@ -31,6 +31,7 @@ export const eventsSchema = z.object({
     searched_to: z.string().nullable(),
     kept_since: z.string().nullable(),
     lost: z.object({ from: z.string(), to: z.string() }).optional(),
+    properties_omitted: z.boolean().optional(),
   }),
 });
 export type EventsPage = z.infer<typeof eventsSchema>;

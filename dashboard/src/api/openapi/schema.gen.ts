@@ -1087,7 +1087,7 @@ export interface paths {
         /**
          * Delete a dashboard
          * @description Also deletes all of its versions. Its share links stop working permanently, even if a dashboard
-         *     with the same name is created later.
+         *     with the same name is created later. With `If-Match`, it is deleted only at that version.
          */
         delete: operations["remove_dashboard"];
         options?: never;
@@ -1644,7 +1644,7 @@ export interface paths {
         post?: never;
         /**
          * Delete a saved query
-         * @description Also deletes all of its versions.
+         * @description Also deletes all of its versions. With `If-Match`, it is deleted only at that version.
          */
         delete: operations["remove_named"];
         options?: never;
@@ -4016,6 +4016,12 @@ export interface components {
              *     (`/v1/cluster/losses`). Absent if there is none.
              */
             lost?: components["schemas"]["Lost"];
+            /**
+             * @description True if some events of this page's time were stored without their properties, so that a
+             *     filter or `search` could not judge them. They are treated as events without properties.
+             *     Absent otherwise.
+             */
+            properties_omitted?: boolean;
             /**
              * Format: int64
              * @description Amount of data that was read, in bytes.

@@ -174,6 +174,11 @@ export function Events({
             </button>
           ) : null}
           <LostNote lost={receipt?.lost} tz={tz} />
+          {pages.some((page) => page.receipt.properties_omitted) ? (
+            <p className="mt-2 text-xs text-warn">
+              Some events of this time were stored without their properties, and may match.
+            </p>
+          ) : null}
           {keptSince ? (
             <p className="mt-2 text-xs text-warn">
               Events that arrived before {moment(Date.parse(keptSince), tz)} may no longer be kept.

@@ -211,6 +211,7 @@ pub(super) fn warnings(app: &App) -> Vec<String> {
         .chain(of_history(app))
         .chain(app.tables.warnings())
         .chain(retention_of_unknown_tenant(app))
+        .chain(retention_without_effect(app))
         .chain(app.router.journey_warnings())
         .chain(app.router.cluster().and_then(|cluster| cluster.damage_warning()))
         .chain(app.router.cluster().and_then(|cluster| cluster.other_cluster_warning()))
@@ -288,7 +289,6 @@ fn clock_is_off(app: &App) -> Option<String> {
     })
 }
 
-/// Messages about history files that cannot be stored, and about data that was deleted too early.
 /// Reports an exception for a tenant that does not exist. If that is a typo, the real one's data
 /// expires sooner or later than intended.
 fn retention_of_unknown_tenant(app: &App) -> Option<String> {
@@ -301,6 +301,28 @@ fn retention_of_unknown_tenant(app: &App) -> Option<String> {
     ))
 }
 
+/// Reports an exception for a metric that leaves events for longer than its author expects.
+fn retention_without_effect(app: &App) -> Option<String> {
+    let agreed = app.router.agreed();
+    let exceptions = &agreed.own_retention()?.metrics;
+    if let Some(pattern) = exceptions.keys().find(|name| name.contains('*')) {
+        return Some(format!(
+            "`retention.metrics` has an exception for `{pattern}`, but takes no patterns: name \
+             each metric, or change the general retention"
+        ));
+    }
+    let has_raw = |name: &String| exceptions.get(name).is_some_and(|own| own.raw.is_some());
+    let mut defined = agreed.settings().definitions.iter().filter(|metric| has_raw(&metric.name));
+    let metric = defined.find(|metric| !metric.event.iter().all(has_raw))?;
+    Some(format!(
+        "`retention.metrics` sets `raw` for the metric `{}`, but raw events go by their own names: \
+         set it for `{}`",
+        metric.name,
+        metric.event.join("`, `")
+    ))
+}
+
+/// Messages about history files that cannot be stored, and about data that was deleted too early.
 fn of_history(app: &App) -> Vec<String> {
     let status = app.router.local().history_status().unwrap_or_default();
     let stays = status.failure.map(|failure| {

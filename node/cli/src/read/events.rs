@@ -186,11 +186,13 @@ async fn show(which: &Which, of: Option<(&'static str, String)>) -> Result<(), C
     }
     let (mut left, mut cursor) = (which.limit, None);
     let mut person = of_person.then(Person::default);
+    let mut properties_omitted = false;
     loop {
         let mut asked = params.clone();
         asked.push(("limit".to_owned(), left.min(EVENTS_MAX as u64).to_string()));
         asked.extend(cursor.take().map(|cursor| ("cursor".to_owned(), cursor)));
         let page: EventsPage = client.get_json("/v1/events", &asked).await?;
+        properties_omitted |= page.receipt.properties_omitted;
         left = left.saturating_sub(page.data.len() as u64);
         let mut text = String::new();
         for event in &page.data {
@@ -212,7 +214,8 @@ async fn show(which: &Which, of: Option<(&'static str, String)>) -> Result<(), C
             }
             next => {
                 let about = person.map(Person::summary).unwrap_or_default();
-                eprintln!("{}{about}", footer(which.limit - left, next.is_some(), &page.receipt));
+                let receipt = EventsReceipt { properties_omitted, ..page.receipt };
+                eprintln!("{}{about}", footer(which.limit - left, next.is_some(), &receipt));
                 return Ok(());
             }
         }
@@ -286,8 +289,11 @@ fn footer(shown: u64, has_more: bool, receipt: &EventsReceipt) -> String {
     let kept_since = receipt.kept_since.as_ref().filter(|_| receipt.lost.is_none());
     if let Some(since) = kept_since.filter(|since| **since > receipt.from) {
         parts.push(format!(
-            "some events that arrived before {since} are no longer kept (retention.raw)"
+            "some events that arrived before {since} are no longer kept (retention.raw or lake.disk_max)"
         ));
+    }
+    if receipt.properties_omitted {
+        parts.push("some events were stored without their properties, and may match".to_owned());
     }
     parts.extend(receipt.lost.as_ref().map(|lost| format!("INCOMPLETE: {}", lost.warning())));
     parts.join(" · ")
@@ -327,6 +333,7 @@ mod tests {
         let receipt = EventsReceipt {
             complete: true,
             lost: None,
+            properties_omitted: false,
             from: "2026-01-02T00:00:00Z".to_owned(),
             to: "2026-01-03T00:00:00Z".to_owned(),
             shards: ShardsAnswered { asked: 4, answered: 4 },
@@ -342,10 +349,15 @@ mod tests {
         );
         assert!(footer(50, true, &receipt).contains("--limit"));
         let since = Some("2026-01-02T12:00:00Z".to_owned());
-        let receipt = EventsReceipt { complete: false, kept_since: since, ..receipt };
+        let receipt = EventsReceipt {
+            complete: false,
+            kept_since: since,
+            properties_omitted: true,
+            ..receipt
+        };
         let said = footer(0, false, &receipt);
         assert!(
-            ["no events", "INCOMPLETE", "retention.raw"]
+            ["no events", "INCOMPLETE", "retention.raw", "without their properties"]
                 .into_iter()
                 .all(|part| said.contains(part)),
             "{said}"

@@ -28,6 +28,7 @@ use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_storage::clock::Clock;
 
 use crate::config;
+use crate::documents::replays;
 use crate::node::ids::IdGenerator;
 use crate::node::metrics::Counter;
 
@@ -48,6 +49,9 @@ struct Versions {
     uncounted: u64,
     /// The event times of each loss.
     losses: Vec<std::ops::Range<i64>>,
+    /// When the tenant's deletions last changed. What they remove must leave the answers for open
+    /// ranges at once, too.
+    deletions_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -107,6 +111,7 @@ impl CacheKey {
         let lateness_ms = i64::try_from(agreed.settings().lateness_ms).unwrap_or(i64::MAX);
         let closed_ms = Grain::Minute
             .floor(now_ms.saturating_sub(lateness_ms).saturating_sub(CLOSED_MARGIN_MS).max(0));
+        let deletions_ms = replays::changed_ms(agreed.state(), &tenant);
         Self {
             tenant,
             kind,
@@ -116,6 +121,7 @@ impl CacheKey {
                 definitions: agreed.settings().definitions_version,
                 uncounted: agreed.state().uncounted.changes,
                 losses: agreed.losses().values().map(|loss| loss.times()).collect(),
+                deletions_ms,
             },
             ranges: std::iter::once(prepared.current.reads()).chain(earlier).collect(),
             is_closed: prepared.current.plan.range.to_ms <= closed_ms,

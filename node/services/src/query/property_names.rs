@@ -25,6 +25,7 @@ use crate::request::caller::Caller;
 /// Fields that are no error in a query of windows either, even if no event has them.
 const ALWAYS_KNOWN: &[FieldRef] =
     &[FieldRef::Value, FieldRef::Source, FieldRef::DeviceType, FieldRef::CountryCode];
+const ID_FIELDS: [FieldRef; 3] = [FieldRef::UserId, FieldRef::AnonymousId, FieldRef::SessionId];
 /// Short names of fields. They are also common names of properties, which they hide.
 const SHORT_NAMES: [&str; 2] = ["country", "device"];
 
@@ -213,9 +214,14 @@ impl Run {
                 && !self.occurs_nearby(prepared, saying).await
             {
                 let dimensions = definitions.dimensions_of(&prepared.query.metric);
-                return Err(
-                    hidden.unwrap_or_else(|| unknown_property(parameter, name, &some, &dimensions))
-                );
+                let problem =
+                    hidden.unwrap_or_else(|| unknown_property(parameter, name, &some, &dimensions));
+                // A person rightly has no events where all visitors are anonymous.
+                let is_of_person =
+                    parameter == "filter" && ID_FIELDS.contains(&FieldRef::parse(name));
+                if !is_of_person || problem.did_you_mean.is_some() {
+                    return Err(problem);
+                }
             }
         }
         Ok(())

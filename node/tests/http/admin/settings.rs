@@ -288,3 +288,20 @@ async fn an_exception_for_an_unknown_tenant_is_a_warning() {
         assert_eq!(warnings.contains("no such tenant"), is_warned, "{warnings}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exception_that_cannot_reach_raw_events_is_a_warning() {
+    let node = TestNode::start().await;
+    let signups = json!({"name": "signups", "event": ["signup"]});
+    assert!(node.post_json("/v1/definitions", &signups).await.is_ok());
+    for (exceptions, is_warned) in [
+        (r#"{ signups = { raw = "1d" } }"#, true),
+        (r#"{ "debug_*" = { raw = "1d" } }"#, true),
+        (r#"{ signups = { minute = "1d" } }"#, false),
+        (r#"{ signups = { raw = "1d" }, signup = { raw = "1d" } }"#, false),
+    ] {
+        node.set(json!({"retention.metrics": exceptions})).await;
+        let warnings = node.get("/health").await.body["warnings"].to_string();
+        assert_eq!(warnings.contains("`retention.metrics`"), is_warned, "{exceptions}: {warnings}");
+    }
+}

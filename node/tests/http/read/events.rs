@@ -378,6 +378,8 @@ async fn a_property_that_resembles_a_dimension_is_no_typo() {
     let ask = async |query: &str| node.get(&format!("/v1/query?{query}")).await;
     let services = ask("metric=call&range=1h&group_by=service").await;
     assert_eq!(services.body["data"][0]["group"]["service"], "api", "{services:?}");
+    let nobody = ask("metric=call&range=1h&filter=user_id:ada").await;
+    assert!(nobody.is_ok(), "{nobody:?}");
     let twice = ask("formula=call*2&range=1h&filter=county:Kent").await;
     assert_eq!(twice.body["data"][0]["values"]["value"].as_f64(), Some(2.0), "{twice:?}");
     let live =
@@ -415,6 +417,40 @@ async fn a_person_with_the_longest_id_can_be_listed() {
     assert!(node.post_json("/v1/events", &json!({"event": "a", "user_id": id})).await.is_ok());
     assert_eq!(read(&node, &format!("user={id}")).await.len(), 1);
     assert_eq!(node.get(&format!("/v1/events?user={id}u")).await.status, 422);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_says_when_it_cannot_judge_an_event_whose_properties_were_too_long() {
+    let node = TestNode::start_with(|config| config.ingest.event_bytes_max.0 = 2 << 20).await;
+    let long = json!({"plan": "pro", "text": "x".repeat(1 << 20)});
+    let cut = json!({"event": "a", "user_id": "ada", "source": "web", "properties": long});
+    let whole = json!({"event": "a", "user_id": "bob", "properties": {"plan": "pro"}});
+    assert_eq!(node.post_json("/v1/events", &json!([cut, whole])).await.counts(), (200, 2, 0, 0));
+    for (question, is_said) in [
+        ("filter=plan:pro", true),
+        ("search=pro", true),
+        ("search=ada", false),
+        ("filter=source:web", false),
+        ("filter=plan:pro&user=bob", false),
+        ("filter=plan:pro&filter=!source:web", false),
+    ] {
+        let page = node.get(&format!("/v1/events?{question}")).await;
+        assert_eq!(page.body["data"].as_array().map(Vec::len), Some(1), "{question}: {page:?}");
+        assert_eq!(page.body["receipt"]["properties_omitted"] == true, is_said, "{question}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_metric_that_filters_by_other_counts_the_events_that_it_lists() {
+    let node = TestNode::start().await;
+    let metric = json!({"name": "long_pages", "event": ["a"], "filter": ["page:__other__"]});
+    let defined = node.post_json("/v1/definitions", &metric).await;
+    assert!(defined.is_ok(), "{defined:?}");
+    let events =
+        ["/".to_owned(), "x".repeat(5_000)].map(|page| json!({"event": "a", "page": page}));
+    assert!(node.post_json("/v1/events", &json!(events)).await.is_ok());
+    assert_eq!(read(&node, "metric=long_pages").await.len(), 1);
+    assert_eq!(count(&node, "metric=long_pages").await, 1);
 }
 
 /// Sends more users than a sketch counts exactly. Some are in several shards, and some events have

@@ -202,28 +202,41 @@ impl<'q> EventMatcher<'q> {
 
     /// Whether an event with a matching name passes the filters and contains the searched text.
     pub fn matches(&mut self, event: &Event<'_>) -> bool {
-        if let Some(user) = self.asked.user.as_deref()
-            && ![&event.user_id, &event.anonymous_id]
-                .into_iter()
-                .any(|id| id.as_deref() == Some(user))
-        {
+        if !self.is_of_user(event) {
             return false;
         }
         if !self.properties.is_empty() {
             self.reader.look_for(&self.properties, event);
         }
-        let passes = |(field, filter): &(Field, &Filter)| match field {
+        if !self.filters.iter().all(|(field, filter)| self.passes(field, filter, event)) {
+            return false;
+        }
+        self.search.as_mut().is_none_or(|search| search.is_in(event))
+    }
+
+    /// Whether only its properties can decide if an event with a matching name matches.
+    pub fn depends_on_properties(&mut self, event: &Event<'_>) -> bool {
+        let mut of_fields = self.filters.iter().filter(|(at, _)| matches!(at, Field::Known(_)));
+        self.is_of_user(event)
+            && of_fields.all(|(field, filter)| self.passes(field, filter, event))
+            && (self.filters_by_properties()
+                || self.search.as_mut().is_some_and(|search| !search.is_in(event)))
+    }
+
+    fn is_of_user(&self, event: &Event<'_>) -> bool {
+        let ids = [event.user_id.as_deref(), event.anonymous_id.as_deref()];
+        self.asked.user.is_none() || ids.contains(&self.asked.user.as_deref())
+    }
+
+    fn passes(&self, field: &Field, filter: &Filter, event: &Event<'_>) -> bool {
+        match field {
             Field::Known(FieldRef::Value) => filter.matches_number(event.value),
             Field::PropertyOrId(_) => {
                 let text = self.text_of(field, event);
                 passes_either(filter, text.as_deref(), event.event_id.as_deref())
             }
             field => passes_whole(filter, self.text_of(field, event).as_deref()),
-        };
-        if !self.filters.iter().all(passes) {
-            return false;
         }
-        self.search.as_mut().is_none_or(|search| search.is_in(event))
     }
 }
 

@@ -510,13 +510,11 @@ fn check_exact(query: &MetricQuery) -> Result<(), Problem> {
     if query.formula.is_some() || query.running.is_some() {
         return bad("`exact=1` cannot be combined with `formula` or `running`");
     }
-    if query.top.is_some()
-        || query.compare.is_some()
-        || query.cursor.is_some()
-        || query.group_by.len() >= GROUP_BY_MAX
-    {
-        return bad("`exact=1` cannot be combined with `top`, `compare` or `cursor`, and allows \
-                    one group less");
+    if query.top.is_some() || query.compare.is_some() || query.cursor.is_some() {
+        return bad("`exact=1` cannot be combined with `top`, `compare` or `cursor`");
+    }
+    if query.group_by.len() >= GROUP_BY_MAX {
+        return bad(&format!("`exact=1` groups by at most {} dimensions", GROUP_BY_MAX - 1));
     }
     Ok(())
 }

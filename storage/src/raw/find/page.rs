@@ -44,6 +44,8 @@ pub struct SearchProgress {
     /// The part of `scanned_bytes` that came from overlapping sources.
     overlap_bytes: u64,
     scanned_bytes: u64,
+    /// Position of the newest event that could not be judged, because it has lost its properties.
+    unjudged: Option<(i64, u64)>,
 }
 
 impl SearchProgress {
@@ -90,6 +92,9 @@ impl Page<'_> {
             // Leave it to a later page to check whether this event matches.
             self.progress.rest = self.progress.rest.max(Some((place.0, place.1 + 1)));
             return;
+        }
+        if raw.is_cut && self.matcher.depends_on_properties(&raw.event) {
+            self.progress.unjudged = self.progress.unjudged.max(Some(place));
         }
         if !self.matcher.matches(&raw.event) {
             return;
@@ -219,7 +224,7 @@ impl PinnedRaw {
             page.progress.scanned_bytes += unpacked_bytes.max(bytes);
             page.progress.overlap_bytes += if overlaps { unpacked_bytes.max(bytes) } else { 0 };
         }
-        let SearchProgress { found, rest, scanned_bytes, files_read, .. } =
+        let SearchProgress { found, rest, scanned_bytes, files_read, unjudged, .. } =
             std::mem::take(page.progress);
         let events = found.into_iter().rev().filter(|(place, _)| Some(*place) >= rest);
         Ok(FoundEvents {
@@ -230,6 +235,7 @@ impl PinnedRaw {
             scanned_bytes,
             kept_since_ms: self.kept_since_ms,
             has_read_files: files_read > 0,
+            unjudged: unjudged.filter(|place| Some(*place) >= rest),
         })
     }
 }

@@ -211,3 +211,15 @@ async fn ready_made_and_first_system_questions_may_be_cached_too() {
         assert_eq!(evaluated().await, before, "{path}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_events_leave_the_answer_for_an_open_range_at_once() {
+    let node = TestNode::start().await;
+    let events = json!([{"event": "buy", "source": "web"}, {"event": "buy", "source": "test"}]);
+    assert!(node.post_json("/v1/events", &events).await.is_ok());
+    let ask = "/v1/query?metric=buy&range=1h&cache=on";
+    assert_eq!(node.get(ask).await.body["data"][0]["values"]["count"], 2);
+    let from = (now_ms(&node) - DAY_MS).to_string();
+    node.take_back("/v1/events/delete", json!({"from": from, "filter": ["source:test"]})).await;
+    assert_eq!(node.get(ask).await.body["data"][0]["values"]["count"], 1);
+}
