@@ -8,7 +8,6 @@
 mod catalog;
 mod dialect;
 mod empty;
-pub mod expressions;
 mod known;
 mod lookup;
 mod names;

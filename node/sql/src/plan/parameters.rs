@@ -11,7 +11,7 @@ use datafusion::sql::sqlparser::ast::{
 };
 use tallymesh_protocol::sql::{SqlStatement, TimeType};
 
-use crate::postgres::expressions::{cast, text};
+use crate::plan::expressions::{cast, text};
 
 /// Prepares the parameters of a statement for planning. It changes the syntax tree, so no value is
 /// ever parsed as SQL.

@@ -20,10 +20,10 @@ use datafusion::sql::sqlparser::ast::{
 use tallymesh_protocol::sql::PgClient;
 
 use super::catalog::{INFORMATION, SYSTEM};
-use super::expressions::{array, boolean, literal, null, number, text, written};
 use super::names::{self, folded};
 use super::{PUBLIC, UTC, empty, values};
 use crate::functions::wall_clock::WALL_CLOCK;
+use crate::plan::expressions::{array, boolean, literal, null, number, text, written};
 pub use parameters::{ImpliedTypes, placeholders};
 
 /// Maximum number of `LIKE ANY` patterns in a statement. Each becomes an operator, but only after

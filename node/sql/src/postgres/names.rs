@@ -11,7 +11,7 @@ use datafusion::sql::sqlparser::ast::{
 use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 
-use super::expressions::written;
+use crate::plan::expressions::written;
 
 /// Separates a column name from a suffix that makes it unique. Clients only see the name.
 pub const NUMBERED: char = '\u{1f}';

@@ -5,9 +5,9 @@ use datafusion::common::{DataFusionError, Result, plan_datafusion_err, plan_err}
 use datafusion::sql::sqlparser::ast::{DataType, Expr, TimezoneInfo};
 use tallymesh_protocol::sql::{PgClient, PgValue};
 
-use super::expressions::{array, cast, null, number, text, written};
 use super::types;
 use crate::functions::times::without_offset;
+use crate::plan::expressions::{array, cast, null, number, text, written};
 
 /// PostgreSQL's epoch (2000-01-01) in Unix microseconds.
 pub const EPOCH_MICROS: i64 = 946_684_800_000_000;

@@ -3,10 +3,10 @@
 use datafusion::sql::sqlparser::ast::{BinaryOperator, DataType, Expr, TimezoneInfo};
 
 use crate::functions::times::without_offset;
-use crate::postgres::catalog::Relation;
-use crate::postgres::expressions::{
+use crate::plan::expressions::{
     arguments, array, cast, literal, null, null_text, number, text, written,
 };
+use crate::postgres::catalog::Relation;
 use crate::postgres::lookup::{FORMAT_TYPE, TABLE_NAME, TABLE_OID};
 use crate::postgres::names::parts;
 use crate::postgres::{PUBLIC, types, values};

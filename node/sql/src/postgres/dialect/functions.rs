@@ -6,10 +6,10 @@ use tallymesh_protocol::sql::PgClient;
 use super::casts;
 use super::subqueries::gathered;
 use crate::functions::wall_clock::WALL_CLOCK;
-use crate::postgres::catalog::SYSTEM;
-use crate::postgres::expressions::{
+use crate::plan::expressions::{
     arguments, array, boolean, literal, null_text, number, text, written,
 };
+use crate::postgres::catalog::SYSTEM;
 use crate::postgres::lookup::{COMMENT, FORMAT_TYPE, QUOTE_IDENT, TABLE_OID};
 use crate::postgres::names::{folded, parts};
 use crate::postgres::{PUBLIC, UTC, empty, types};

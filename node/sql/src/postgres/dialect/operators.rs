@@ -2,7 +2,7 @@
 
 use datafusion::sql::sqlparser::ast::{BinaryOperator, Expr};
 
-use crate::postgres::expressions::{literal, text, written};
+use crate::plan::expressions::{literal, text, written};
 
 pub fn replacement(left: &Expr, op: &BinaryOperator, right: &Expr) -> Option<Expr> {
     match op {

@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use datafusion::sql::parser::Statement;
 use datafusion::sql::sqlparser::ast::{Expr, Value, visit_expressions};
 
+use crate::plan::expressions::{null, place, text};
 use crate::plan::parameters::for_each_name;
-use crate::postgres::expressions::{null, place, text};
 use crate::postgres::{UTC, types};
 
 /// Returns the highest parameter number.

@@ -3,7 +3,7 @@
 
 use datafusion::sql::sqlparser::ast::{BinaryOperator, Expr};
 
-use crate::postgres::expressions::{boolean, literal, null, text};
+use crate::plan::expressions::{boolean, literal, null, text};
 use crate::postgres::values;
 
 /// Returns the list in `x like any (array['a%', 'b%'])`, where it may also be `'{a%,b%}'`.

@@ -6,7 +6,7 @@ use datafusion::sql::sqlparser::ast::{
 };
 
 pub use crate::functions::series::SERIES;
-use crate::postgres::expressions::{literal, written};
+use crate::plan::expressions::{literal, written};
 
 /// Converts the step of a series from text to an interval, as in `generate_series(a, b, '1 day')`.
 fn read_step(arguments: &mut [FunctionArg]) {

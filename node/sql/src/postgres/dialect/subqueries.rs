@@ -3,8 +3,8 @@
 
 use datafusion::sql::sqlparser::ast::{Expr, GroupByExpr, Query, SelectItem, SetExpr, TableFactor};
 
+use crate::plan::expressions::written;
 use crate::postgres::empty;
-use crate::postgres::expressions::written;
 
 /// Returns the single expression of a plain subquery over the catalog.
 fn selected(query: &mut Query) -> Option<&mut Expr> {
