@@ -20,13 +20,19 @@ const fieldsSchema = z.looseObject({
   range: z.string().optional(),
   compare: z.string().optional(),
 });
+/** Fields that panels ignore. Older nodes saved them, and newer ones refuse them. */
+const IGNORED = ["order", "limit", "as_of", "exact"];
 /**
- * Drops null fields: programs write null for unset fields, and the node stores them as they are.
+ * A query as in the body of `POST /v1/query`, without the `ignored` fields. Unknown fields are
+ * preserved. Nulls are dropped: programs write them for unset fields, and the node stores them.
  */
-const said = (asked: unknown) =>
-  Object.fromEntries(Object.entries(asked ?? {}).filter(([, value]) => value !== null));
-/** A query as in the body of `POST /v1/query`; unknown fields are preserved. */
-const askedSchema: z.ZodType<Asked> = z.preprocess(said, fieldsSchema);
+const askedSchema = (ignored: string[]): z.ZodType<Asked> =>
+  z.preprocess((asked) => {
+    const fields = Object.entries(asked ?? {});
+    return Object.fromEntries(
+      fields.filter(([name, value]) => value !== null && !ignored.includes(name)),
+    );
+  }, fieldsSchema);
 export interface Asked {
   /** Empty if there is a formula. */
   metric: string;
@@ -53,8 +59,8 @@ const panelSchema: z.ZodType<BoardPanel> = z.looseObject({
   y: z.number(),
   w: z.number(),
   h: z.number(),
-  query: askedSchema.optional(),
-  of: askedSchema.optional(),
+  query: askedSchema(IGNORED).optional(),
+  of: askedSchema([...IGNORED, "group_by"]).optional(),
   /** An unknown chart type from a newer node is drawn as a line. */
   picture: z.enum(PICTURES).optional().catch(undefined),
   promql: z.string().optional(),

@@ -77,9 +77,7 @@ const PanelOf = memo(function PanelOf({ panel, Actions }: PanelProps) {
   if (panel.kind === "text") return <TextPanel panel={panel} actions={actions} />;
   if (panel.kind === "promql") return <PromQl panel={panel} actions={actions} />;
   if (panel.kind === "sql") return <SqlPanel panel={panel} actions={actions} />;
-  const asked = panel.query;
-  // Older versions saved groups here, too.
-  const of = panel.of && { ...panel.of, group_by: undefined };
+  const { query: asked, of } = panel;
   if (panel.kind !== "query" || !asked) {
     return (
       <TextPanel

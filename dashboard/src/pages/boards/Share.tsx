@@ -1,4 +1,4 @@
-import { dimensionOf } from "@tallymesh/react";
+import { conditionOf } from "@tallymesh/react";
 import { useMutation, useQuery, useQueryClient } from "@tanstack/react-query";
 import { defaultStringifySearch, Link } from "@tanstack/react-router";
 import { useState } from "react";
@@ -62,9 +62,11 @@ export default function Share({ name, variables = [], unsaved, onClose }: ShareP
     onSettled,
   });
   const revoke = useMutation({ mutationFn: revokeKey, onSettled });
-  const chosen = view.filter?.filter((filter) =>
-    variables.some((one) => one.dimension === dimensionOf(filter)),
-  );
+  // A link may only choose among the values of its variables.
+  const chosen = view.filter?.filter((filter) => {
+    const { dimension, how, anyCase } = conditionOf(filter);
+    return how === "is" && !anyCase && variables.some((one) => one.dimension === dimension);
+  });
   const search = defaultStringifySearch({
     ...heldOf(view),
     filter: chosen?.length ? chosen : undefined,

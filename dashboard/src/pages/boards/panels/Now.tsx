@@ -23,7 +23,7 @@ const WORDS = {
 export function Now({ panel: shown, asked, actions }: Shown) {
   const panel = usePanel();
   const behind = useEventsBehind(panel);
-  const own = { ...queryOf(asked), agg: ["users", "sessions"] };
+  const own = { ...queryOf({ ...asked, group_by: undefined }), agg: ["users", "sessions"] };
   const { compare: _c, from: _f, to: _t, ...ofHour } = panel.inView(own);
   // 61 minutes, because the last one is still in progress.
   const hour = useAnswer({ ...ofHour, range: "61m", step: "1m", fill: "zero" });

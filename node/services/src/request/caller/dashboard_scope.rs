@@ -53,9 +53,9 @@ impl PanelQueries {
         let of = parse(&self.of).map(total);
         match self.picture.as_str() {
             "now" => {
-                let people = [Aggregate::Users, Aggregate::Sessions];
-                let aggregates = [&query.aggregates[..], &people].concat();
-                vec![MetricQuery { aggregates, ..total(query) }]
+                let (aggregates, own) = (vec![Aggregate::Users, Aggregate::Sessions], total(query));
+                // The panel's own query may supply the values of variables.
+                vec![MetricQuery { aggregates, value: None, users_of: None, ..own.clone() }, own]
             }
             "number" => [total(query)].into_iter().chain(of).collect(),
             _ => [query].into_iter().chain(of).collect(),
@@ -168,7 +168,7 @@ mod tests {
             {"kind": "query", "query": {"formula": "buy / view"}},
             {"kind": "text", "query": {"metric": "purchase"}},
             {"kind": "query", "picture": "number", "query": {"metric": "a", "group_by": ["mail"]}},
-            {"kind": "query", "picture": "now", "query": {"metric": "b"}},
+            {"kind": "query", "picture": "now", "query": {"metric": "b", "agg": "sum(properties.n)"}},
         ]);
         let dashboard = json!({"panels": panels, "variables": [{"dimension": "country"}]});
         let dashboard: DashboardQueries = serde_json::from_value(dashboard).expect("reads");
