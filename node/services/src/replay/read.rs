@@ -362,7 +362,7 @@ impl ShardEvents {
         }
         if let Some(time_ms) = cut {
             let why = format!(
-                "an event of {} was stored without its properties, because they were too long or \
+                "an event of {} had properties too long to be kept, or arrived while \
                  `retention.raw` was 0s: leave that day out",
                 rfc3339(time_ms)
             );
