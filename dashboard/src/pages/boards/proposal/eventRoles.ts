@@ -15,7 +15,11 @@ export const pageOf = (names: readonly string[]) =>
     /^\$?(screen|page|visit)$/i,
   );
 
-export const featureOf = (names: readonly string[]) => first(names, /^feature_used$/i, /^feature/i);
+export const featureOf = (names: readonly string[]) =>
+  first(names, /^feature[ _]used$/i, /^feature[ _](clicked|opened|viewed)$/i);
+
+export const signUpOf = (names: readonly string[]) =>
+  first(names, /^(user[ _])?sign(ed)?[ _]?up$/i, /^account[ _]created$/i);
 
 export const orderOf = (names: readonly string[]) =>
   first(
@@ -40,6 +44,17 @@ export const errorsOf = (names: readonly string[]): string[] =>
   names
     .filter((name) => /(^|[ _$])(error|exception|crash|failure|failed)(s|ed)?($|[ _])/i.test(name))
     .slice(0, ERRORS_MAX);
+
+/** Returns the errors of requests, or else the general ones: a failed payment is no failed request. */
+export function requestErrorsOf(names: readonly string[]): string[] {
+  const own = errorsOf(names.filter((name) => /^(api|http|request|server)[ _]/i.test(name)));
+  const general = errorsOf(names.filter((name) => /error|exception/i.test(name)));
+  return own.length ? own : general;
+}
+
+/** Returns the event that starts something, however its name is spaced or cased. */
+export const startOf = (names: readonly string[], what: RegExp) =>
+  names.find((name) => what.test(BEGUN.exec(name)?.[1] ?? ""));
 
 const BEGUN = /^(.+)[ _](started|begun|initiated)$/i;
 const DONE = ["completed", "finished", "succeeded", "done"];

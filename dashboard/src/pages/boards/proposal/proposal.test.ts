@@ -54,6 +54,29 @@ describe("what is proposed", () => {
     expect(shop.panels[2]?.of?.filter).toEqual(["event:checkout started"]);
   });
 
+  it("fills templates with the names that are sent", () => {
+    const asked = (template: Template, at: number, ...names: string[]) => {
+      const panel = fromTemplate(template, { names, samples: [], metrics: [] }).panels[at];
+      return [panel?.query, panel?.of].map((part) => part?.filter?.[0]);
+    };
+    for (const [template, at, done, begun] of [
+      ["shop", 2, "purchase", "checkout_started"],
+      ["shop", 2, "Order Completed", "Checkout Started"],
+      ["saas", 1, "sign_up_completed", "sign_up_started"],
+      ["saas", 1, "Signed Up", "signup_started"],
+      ["api", 1, "api_error", "api_request"],
+    ] as const) {
+      const names = [begun, "payment_failed", done];
+      expect(asked(template, at, ...names)).toEqual([`event:${done}`, `event:${begun}`]);
+    }
+    const { panels } = fromTemplate("saas", {
+      names: ["feature_clicked"],
+      samples: [],
+      metrics: [],
+    });
+    expect(panels[2]?.query).toMatchObject({ metric: "feature_clicked", group_by: ["feature"] });
+  });
+
   it("knows what goes wrong and what is begun by their names", () => {
     expect(
       errorsOf(["error_occurred", "payment_failed", "terror", "$exception", "page_view"]),

@@ -11,8 +11,11 @@ import {
   type Pair,
   pageOf,
   pairsOf,
+  requestErrorsOf,
   requestOf,
+  signUpOf,
   spoken,
+  startOf,
 } from "./eventRoles";
 import { featureMetric } from "./featureMetric";
 
@@ -83,9 +86,10 @@ const errors = (names: string[], of: Asked = every()): Content => ({
 });
 
 /** Adoption: who uses it, of all who were there, and how that has changed since last week. */
-const features = (metrics: readonly Metric[]): Content => {
-  const { metric, dimension } = featureMetric(metrics) ?? {
-    metric: "feature_usage",
+const features = (names: readonly string[], metrics: readonly Metric[]): Content => {
+  const event = featureOf(names) ?? "feature_used";
+  const { metric, dimension } = featureMetric(metrics, event) ?? {
+    metric: event,
     dimension: "feature",
   };
   return {
@@ -173,7 +177,7 @@ export function proposed({ names, samples, metrics }: Arrivals): Dashboard {
   const panels: (Content | false | undefined)[] = [
     samples.some(({ hasPeople }) => hasPeople) && active,
     ...pairsOf(names).slice(0, 2).map(conversion),
-    featureOf(names) !== undefined && features(metrics),
+    featureOf(names) !== undefined && features(names, metrics),
     page !== undefined && pageBy !== undefined && top("top-pages", "Top pages", page, pageBy),
     order !== undefined &&
       sampleOf(order)?.hasValue === true &&
@@ -221,13 +225,14 @@ export type Template = keyof typeof TEMPLATES;
  */
 export function fromTemplate(template: Template, { names, samples, metrics }: Arrivals): Dashboard {
   const sampleOf = (name: string) => samples.find(({ event }) => event === name);
-  const pair = (what: string): Pair =>
-    pairsOf(names).find((one) => one.what.toLowerCase().startsWith(what)) ?? {
+  /** `end` completes the start if no event is named after it, as `purchase` does a checkout. */
+  const pair = (what: string, spelt: RegExp, end: string | undefined): Pair =>
+    pairsOf(names).find((one) => spelt.test(one.what)) ?? {
       what,
-      begun: `${what}_started`,
-      done: `${what}_completed`,
+      begun: startOf(names, spelt) ?? `${what}_started`,
+      done: end ?? `${what}_completed`,
     };
-  const wrong = errorsOf(names).length ? errorsOf(names) : ["error_occurred"];
+  const orSuggested = (found: string[]) => (found.length ? found : ["error_occurred"]);
   const page = pageOf(names) ?? "page_view";
   const order = orderOf(names) ?? "purchase";
   const request = requestOf(names) ?? "api_request";
@@ -242,11 +247,18 @@ export function fromTemplate(template: Template, { names, samples, metrics }: Ar
       users,
       partsBy("sources", "Sources", "source"),
     ],
-    saas: [active, conversion(pair("signup")), features(metrics), errors(wrong), users, topEvents],
+    saas: [
+      active,
+      conversion(pair("signup", /^sign[ _]?up/i, signUpOf(names))),
+      features(names, metrics),
+      errors(orSuggested(errorsOf(names))),
+      users,
+      topEvents,
+    ],
     shop: [
       overTime("revenue", "Revenue", order, ["sum"], "bar"),
       overTime("orders", "Orders", order, ["count"], "bar"),
-      conversion(pair("checkout")),
+      conversion(pair("checkout", /^checkout/i, orderOf(names))),
       top(
         "top-products",
         "Top products",
@@ -258,7 +270,7 @@ export function fromTemplate(template: Template, { names, samples, metrics }: Ar
     ],
     api: [
       overTime("requests", "Requests", request),
-      errors(wrong, { metric: "*", filter: [filterFor("event", request, ...wrong)] }),
+      errors(orSuggested(requestErrorsOf(names)), ofEvents(request)),
       overTime("slow", "Slowest 5 % (value)", request, ["p95", "p50"]),
       top(
         "top-requests",
