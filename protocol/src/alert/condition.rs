@@ -425,6 +425,17 @@ impl Terms {
         if is_less && self.per.is_none() && self.expression.is_none() { self.over_ms } else { 0 }
     }
 
+    /// What sampling does to the rule, in words. `None` if the rule allows for it.
+    pub fn under_sampling(&self) -> Option<&'static str> {
+        match self.condition {
+            Condition::Absent => Some("`absent` also holds if no event happens to be kept"),
+            Condition::Compare { .. } if self.min_events > 1.0 => {
+                Some("`min_events` counts only the kept events, and with fewer nothing is judged")
+            }
+            _ => None,
+        }
+    }
+
     /// Whether lower values are worse.
     pub fn is_about_less(&self) -> bool {
         matches!(

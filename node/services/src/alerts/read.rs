@@ -10,12 +10,14 @@ use tallymesh_protocol::aggregate::Accumulator;
 use tallymesh_protocol::alert::{Batch, Group, IncompleteLook, Look, Part, Seen, Series, Terms};
 use tallymesh_protocol::cardinality::OTHER;
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::query::ad_hoc::events_behind;
 use tallymesh_protocol::query::merge::{Merged, value_of};
 use tallymesh_protocol::query::plan::{days_from, is_distorted, nearest_kept};
 use tallymesh_protocol::query::request::{
     Aggregate, MetricQuery, MetricSelector, Partial, ScanPlan, Slice, TimeRange,
 };
 use tallymesh_protocol::retention::Retention;
+use tallymesh_protocol::sampling::WHOLE;
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_protocol::time::{Grain, MINUTE_MS};
 use tallymesh_protocol::weight::events_of;
@@ -288,6 +290,15 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Warns if events of a metric are sampled, and the rule cannot allow for that.
+    fn sampling_warning(&self, metric: &str) -> Option<String> {
+        let (effect, agreed) = (self.terms.under_sampling()?, self.run.service().agreed());
+        let names = events_behind(metric, agreed.definitions_of(&self.run.caller().tenant)).0?;
+        let sampling = &agreed.state().intake.sampling;
+        let is_sampled = |name: &&String| sampling.share_of(name).is_some_and(|it| it < WHOLE);
+        Some(format!("`{}` is sampled: {effect}", names.iter().find(is_sampled)?))
+    }
+
     /// The time range at the position `look`. If its minute windows have expired, it is rounded to
     /// whole hours or days.
     fn rounded(&self, look: usize, minute: usize) -> TimeRange {
@@ -405,6 +416,7 @@ impl Reader<'_> {
             ));
         }
         self.warning = self.warning.take().or_else(|| self.run.warnings(&prepared).pop());
+        self.warning = self.warning.take().or_else(|| self.sampling_warning(&query.metric));
         if gathered.merged().other_share() > 0.0 {
             self.warning.get_or_insert_with(|| {
                 format!(

@@ -309,6 +309,25 @@ async fn a_rule_is_unknown_if_minutes_expire_before_they_are_judged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rule_that_sampling_can_mislead_is_saved_with_a_warning() {
+    let node = node().await;
+    send(&node, "a", 0..3, 1).await;
+    node.set(json!({"sampling.events": "{ a = 0.01 }"})).await;
+    for (name, when, min_events, is_warned) in [
+        ("none", "absent", None, true),
+        ("many", "> 20", Some(200), true),
+        ("any", "> 20", None, false),
+    ] {
+        let mut rule = json!({"query": {"metric": "a"}, "when": when});
+        if let Some(min_events) = min_events {
+            rule["min_events"] = json!(min_events);
+        }
+        let saved = save(&node, name, rule).await;
+        assert_eq!(saved["warnings"].to_string().contains("is sampled"), is_warned, "{saved}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_rule_finds_no_incidents_in_minutes_that_have_expired() {
     let node = node().await;
     node.set(json!({"retention.minute": "3h"})).await;

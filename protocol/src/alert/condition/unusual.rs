@@ -177,6 +177,19 @@ pub(super) fn unusable(lacking: &[usize]) -> Vec<usize> {
 /// Computes the deviation from the data for each range in [`looks`]. `None` if there is not enough
 /// data.
 pub(in crate::alert) fn judge(seen: &[Seen]) -> Option<Deviation> {
+    // A sampled count varies as much as the number of its kept events. So all counts are scaled to
+    // the lowest share of the last hours.
+    let share_of = |seen: &Seen| Some(seen.number / seen.value?).filter(|share| *share > 0.0);
+    let share = seen.get(..=PRESENT.end)?.iter().filter_map(share_of).fold(1.0, f64::min);
+    if share == 1.0 {
+        return judge_counts(seen);
+    }
+    let scaled = |seen: &Seen| Seen { value: seen.value.map(|count| count * share), ..*seen };
+    let off = judge_counts(&Vec::from_iter(seen.iter().map(scaled)))?;
+    Some(Deviation { expected: off.expected / share, ..off })
+}
+
+fn judge_counts(seen: &[Seen]) -> Option<Deviation> {
     let (own, then) = (seen.get(..OWN)?, seen.get(OWN..)?);
     let (weeks, days) = then.split_at_checked(WEEKS_MS.len() * EACH)?;
     let own: Vec<f64> = own.iter().map(|seen| seen.value).collect::<Option<_>>()?;

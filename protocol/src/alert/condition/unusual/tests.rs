@@ -97,6 +97,23 @@ fn made(totals: &[f64]) -> Terms {
     terms.with_limit(unusual_from(&offs))
 }
 
+#[test]
+fn sampled_counts_vary_as_much_as_their_kept_events() {
+    let terms = terms();
+    // There have always been 500 events in a bucket. Of the last two, one in 100 is kept.
+    let totals = totals(7, 4 * WEEK, |_| 500.0);
+    let judged = |count: f64, number: f64| {
+        let mut seen = seen(&terms, &totals, 4 * WEEK..4 * WEEK + 1);
+        seen[..2].fill(Seen { value: Some(count), number, ..Seen::default() });
+        terms.judge(&seen)
+    };
+    assert_eq!(judged(100.0, 100.0).verdict, Verdict::Holds);
+    let by_chance = judged(100.0, 1.0);
+    assert_ne!(by_chance.verdict, Verdict::Holds);
+    assert!(by_chance.expected.is_some_and(|count| (count - 500.0).abs() < 50.0), "{by_chance:?}");
+    assert_eq!(judged(4_000.0, 40.0).verdict, Verdict::Holds);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(6))]
 
