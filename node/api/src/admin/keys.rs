@@ -12,10 +12,11 @@ use tallymesh_cluster::meta::keys::text::{KeyDigest, NewKey};
 use tallymesh_protocol::access::{Narrowing, Scope, Scopes};
 use tallymesh_protocol::dashboard::DASHBOARDS;
 use tallymesh_protocol::error::{ErrorCode, Problem, nearest};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::log_format::FORMAT_LAST_ADMIN;
-use tallymesh_protocol::query::request::check_single_filters;
+use tallymesh_protocol::query::request::{self, MetricQuery, check_single_filters};
 use tallymesh_protocol::tenant::Tenant;
-use tallymesh_protocol::time::rfc3339;
+use tallymesh_protocol::time::{DAY_MS, rfc3339};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -31,6 +32,8 @@ use crate::{App, AppState, HttpProblem, json_body};
 const NAME_CHARS_MAX: usize = 200;
 /// How long both keys work after a rotation, by default.
 const OVERLAP: Period = Period::days(7);
+/// The events in which the properties of a key's filters are looked for.
+const LOOKED_AT: request::Period = request::Period::Last { span_ms: 30 * DAY_MS };
 
 pub fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
@@ -254,6 +257,7 @@ async fn create(
     let scopes = Scopes::of(&scopes);
     check(scopes, &narrowing)?;
     check_dashboards(&app, &tenant, &narrowing)?;
+    check_exclusions(&app, &tenant, &narrowing).await?;
     check_queries(&app, &tenant, &narrowing).await?;
     let public_key = public_key.map(|pem| signer(scopes, &pem)).transpose()?;
     let created_ms = app.now_ms();
@@ -349,6 +353,32 @@ fn check_dashboards(app: &App, tenant: &Tenant, narrowing: &Narrowing) -> Result
         None => Ok(()),
         Some(odd) => Err(bad("queries", format!("there is no dashboard `{odd}` to show"))),
     }
+}
+
+/// Checks the filters of a key for dashboards that also match events without their property. With a
+/// misspelled name, they would hide nothing. Other keys only filter by dimensions of metrics.
+async fn check_exclusions(
+    app: &App,
+    tenant: &Tenant,
+    narrowing: &Narrowing,
+) -> Result<(), Problem> {
+    if !narrowing.queries.iter().any(|query| query.starts_with(DASHBOARD)) {
+        return Ok(());
+    }
+    let filters = narrowing.filter.iter().filter_map(|text| Filter::parse(text).ok());
+    for Filter { dimension, .. } in filters.filter(|filter| filter.matches(None)) {
+        let query =
+            MetricQuery { group_by: vec![dimension.clone()], ..MetricQuery::new("*", LOOKED_AT) };
+        let checked = app.queries.check_all_names(&Caller::node(tenant.clone()), &query).await;
+        // A property like no other may just not have been sent yet.
+        let unknown = checked.err().filter(|problem| problem.code == ErrorCode::UnknownDimension);
+        if let Some(meant) = unknown.and_then(|problem| problem.did_you_mean) {
+            let detail =
+                format!("no recent event has `{dimension}`, so this filter would hide nothing");
+            return Err(bad("filter", detail).did_you_mean(Some(meant)));
+        }
+    }
+    Ok(())
 }
 
 fn signer(scopes: Scopes, pem: &str) -> Result<String, Problem> {

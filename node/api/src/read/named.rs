@@ -229,8 +229,8 @@ pub(super) fn watched(
     if query == NamedQuery::TopFeatures && caller.is_for_some_metrics() {
         // The node evaluates live queries with full access. If a different metric is later used to
         // count features, the key might not be allowed to see that metric.
-        let detail = "this key is restricted to some metrics: it may run /v1/named/top_features, \
-                      but not watch it";
+        let detail = "this key is restricted to some metrics: it cannot watch `top_features`, \
+                      whose metric may change";
         return Err(Problem::new(ErrorCode::Forbidden, detail).field("named"));
     }
     let said =

@@ -134,6 +134,12 @@ async fn a_key_that_shows_a_dashboard_asks_what_its_panels_ask() {
     let slip =
         make(Some(&admin), json!({"scopes": ["query"], "queries": ["dashboard:shpo"]})).await;
     assert_eq!(slip.problem(), (422, "bad_parameter"));
+    for (filter, meant) in [("!pgae:/a", Some("page")), ("!page:/a", None), ("!internal:1", None)] {
+        let link = json!({"scopes": ["query"], "queries": ["dashboard:shop"], "filter": [filter]});
+        let made = make(Some(&admin), link).await;
+        let found = (made.is_ok(), made.body["did_you_mean"].as_str());
+        assert_eq!(found, (meant.is_none(), meant), "{made:?}");
+    }
     let shown = make(
         Some(&admin),
         json!({"scopes": ["query"], "queries": ["dashboard:shop"], "expires_in": "1d"}),

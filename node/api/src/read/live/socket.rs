@@ -26,8 +26,12 @@ use crate::openapi::TailProblems;
 use crate::server::context::Peer;
 use crate::{AppState, HttpProblem};
 
-/// How long to wait for a client to receive the close frame when the node shuts down.
+/// How long to wait for a client to receive the close frame.
 const GOODBYE_WAIT: Duration = Duration::from_secs(1);
+/// The codes and reasons of close frames.
+const SHUTS_DOWN: (u16, &str) = (close_code::AWAY, "the node shuts down");
+const KEY_ENDED: (u16, &str) =
+    (close_code::POLICY, "the key or token has expired, or what it allows has changed");
 
 /// Watch queries over a WebSocket
 ///
@@ -121,10 +125,10 @@ struct Session {
 impl Session {
     async fn run(mut self) {
         let heartbeat = self.app.config.live.heartbeat.duration();
-        loop {
+        let (code, reason) = loop {
             let text = tokio::select! {
-                () = self.app.life.drained() => break,
-                () = self.caller.ended() => return,
+                () = self.app.life.drained() => break SHUTS_DOWN,
+                () = self.caller.ended() => break KEY_ENDED,
                 received = self.socket.recv() => match received {
                     Some(Ok(Frame::Text(text))) => self.receive(text.as_str()).await,
                     Some(Ok(Frame::Binary(_))) => Some(
@@ -139,18 +143,15 @@ impl Session {
             };
             let Some(text) = text else { continue };
             tokio::select! {
-                () = self.app.life.drained() => break,
+                () = self.app.life.drained() => break SHUTS_DOWN,
                 // Nothing is received while this waits. So a client that does not read its messages
                 // cannot send any, either.
                 sent = self.socket.send(Frame::Text(text.into())) => if sent.is_err() {
                     return;
                 },
             }
-        }
-        let goodbye = Frame::Close(Some(CloseFrame {
-            code: close_code::AWAY,
-            reason: "the node shuts down".into(),
-        }));
+        };
+        let goodbye = Frame::Close(Some(CloseFrame { code, reason: reason.into() }));
         // A client that does not read misses the close frame.
         let _ = tokio::time::timeout(GOODBYE_WAIT, self.socket.send(goodbye)).await;
     }

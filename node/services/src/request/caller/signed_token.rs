@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use tallymesh_cluster::meta::keys::KeyRecord;
 use tallymesh_protocol::access::{Scope, Scopes};
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::filter::Filter;
 use tallymesh_protocol::query::request::check_single_filters;
 use tallymesh_protocol::time::DAY_MS;
 
@@ -31,9 +32,36 @@ struct Claims {
     #[serde(default)]
     nbf: f64,
     #[serde(default)]
-    filter: Vec<String>,
+    filter: Value,
     #[serde(default)]
     metrics: Vec<String>,
+}
+
+/// The filters of a token, which has either a list of them, or an object with the values that each
+/// dimension must have. These are taken literally, so that `a|b` as a customer's id does not show
+/// the customer `b`.
+fn filters_of(claim: Value) -> Result<Vec<String>, Problem> {
+    let Value::Object(dimensions) = claim else {
+        let texts: Option<Vec<String>> = serde_json::from_value(claim).map_err(refused)?;
+        return Ok(texts.unwrap_or_default());
+    };
+    let text = |value: &Value| match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
+    };
+    let filter = |(name, values): (String, Value)| {
+        let values = values.as_array().map_or(std::slice::from_ref(&values), Vec::as_slice);
+        let texts: Vec<Option<String>> = values.iter().map(text).collect();
+        // `!` would turn the filter into its opposite.
+        if texts.is_empty() || texts.contains(&None) || name.starts_with('!') {
+            return Err(refused(format!(
+                "its filter `{name}` must be a dimension with a text, a number or a list of them"
+            )));
+        }
+        Ok(Filter::any_of(name, texts).to_string())
+    };
+    dimensions.into_iter().map(filter).collect()
 }
 
 /// Parses a public key as `openssl pkey -pubout` writes it. Returns it in URL-safe Base64, as key
@@ -84,7 +112,9 @@ pub fn record(key: &KeyRecord, token: &str, now_ms: i64) -> Result<KeyRecord, Pr
         return Err(refused(format!("it has a claim `{odd}`; there are {}", CLAIMS.join(", "))));
     }
     // A back end that finds no permissions for a visitor must not grant all of them.
-    if let Some((name, _)) = claims.iter().find(|(_, list)| **list == Value::Array(Vec::new())) {
+    let empty = [Value::Null, Value::Array(Vec::new()), Value::Object(Map::new())];
+    let is_empty = |name: &&str| claims.get(*name).is_some_and(|claim| empty.contains(claim));
+    if let Some(name) = ["filter", "metrics"].into_iter().find(is_empty) {
         return Err(refused(format!(
             "`{name}` is empty; leave it out to allow all that the key does"
         )));
@@ -101,7 +131,7 @@ pub fn record(key: &KeyRecord, token: &str, now_ms: i64) -> Result<KeyRecord, Pr
     if expires_ms > now_ms + DAY_MS + EARLY_MS_MAX {
         return Err(refused("it is valid for more than a day: sign one for each visit"));
     }
-    let mut narrowing = key.narrowing.clone();
+    let (mut narrowing, filter) = (key.narrowing.clone(), filters_of(filter)?);
     if let Some(odd) = metrics
         .iter()
         .find(|name| !narrowing.metrics.is_empty() && !narrowing.metrics.contains(name))
@@ -161,6 +191,31 @@ mod tests {
             replaced: None,
             public_key: Some(public_key(&pair.public_key_pem()).expect("a public key")),
         }
+    }
+
+    #[test]
+    fn values_in_an_object_of_filters_are_taken_literally() {
+        let pair = pair();
+        let key = KeyRecord { narrowing: Narrowing::default(), ..key(&pair) };
+        let filters = |filter: Value| {
+            let token = signed(&pair, json!({"exp": NOW_MS / 1_000 + 2, "filter": filter}));
+            let texts = record(&key, &token, NOW_MS).ok()?.narrowing.filter;
+            texts.iter().map(|text| Filter::parse(text).ok()).collect::<Option<Vec<_>>>()
+        };
+        let any_of = |ids: &[&str]| {
+            Some(vec![Filter::any_of("customer", ids.iter().map(|id| Some((*id).to_owned())))])
+        };
+        for id in ["7", "a|b", "", "a,plan:pro", "(?i)a", "\\", "\"\"", "*", "=a", "~.*"] {
+            assert_eq!(filters(json!({"customer": id})), any_of(&[id]), "{id}");
+        }
+        assert_eq!(filters(json!({"customer": [7, "a"]})), any_of(&["7", "a"]));
+        let no_customer = [json!(null), json!([]), json!([null]), json!({})];
+        for filter in
+            no_customer.iter().cloned().chain(no_customer.iter().map(|id| json!({"customer": id})))
+        {
+            assert_eq!(filters(filter.clone()), None, "{filter}");
+        }
+        assert_eq!(filters(json!({"!customer": "7"})), None);
     }
 
     #[test]

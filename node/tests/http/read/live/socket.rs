@@ -419,3 +419,15 @@ async fn a_socket_that_is_read_slowly_is_told_of_many_changes_at_once() {
     assert!(slow_messages < quick_messages, "{slow_messages} of {quick_messages}");
     assert!(node.metric("tallymesh_live_conflated_total").await >= 1.0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_socket_is_told_that_its_key_has_ended() {
+    let node = TestNode::start().await;
+    let made = node.post_json("/v1/keys", &json!({"scopes": ["admin"]})).await.body;
+    let (key, id) = (made["key"].as_str().expect("a key"), made["id"].as_str().expect("an id"));
+    let address = node.url(&format!("/v1/ws?key={key}")).replacen("http", "ws", 1);
+    let mut socket = Socket(connect_async(address).await.expect("opens").0);
+    let revoke = node.request(Method::DELETE, &format!("/v1/keys/{id}")).bearer_auth(key);
+    assert!(answer(revoke).await.is_ok());
+    assert_eq!(socket.last().await.expect("a goodbye").code, CloseCode::Policy);
+}
