@@ -32,7 +32,8 @@ pub struct ReplayArgs {
     /// Name of the metric
     #[arg(long, short = 'm', value_name = "NAME")]
     metric: String,
-    /// First day: a date, or a time within it [default: the first day with raw events]
+    /// First day: a date, or a time within it [default: the first day with raw events, but at most
+    /// 4,096 days ago]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     from: Option<String>,
     /// End of the range, exclusive [default: now]

@@ -109,6 +109,12 @@ pub async fn run(args: TenantsArgs) -> Result<(), CliError> {
                     values["sessions"].clone(),
                 ]);
             }
+            if usage["receipt"]["complete"] == false {
+                eprintln!(
+                    "Warning: these numbers may be too low, because counts of some of these days \
+                     have expired or were lost. `-o json` shows the receipt."
+                );
+            }
             table.print(output.format)
         }
     }
