@@ -12,6 +12,7 @@
 mod apply;
 pub mod audit;
 pub mod changes;
+mod earliest;
 pub mod held;
 pub mod history;
 mod journeys;
@@ -66,6 +67,7 @@ pub struct ShardState {
     /// The times from which windows are complete. Older windows were deleted under an earlier,
     /// shorter retention.
     whole_since: WholeSince,
+    earliest: earliest::Earliest,
     /// Log index of the last applied entry; 0 before the first.
     applied_index: u64,
     /// Newest log time applied, UTC milliseconds. It never goes back.
@@ -158,6 +160,7 @@ pub fn initial_settings() -> ShardSettings {
         definitions: Vec::new(),
         cardinality: None,
         last_by_value: false,
+        records_earliest: false,
         id_aging: Default::default(),
     }
 }
@@ -180,6 +183,7 @@ impl ShardState {
             windows: WindowStore::new(window_settings(&settings)),
             settings,
             whole_since: WholeSince::ALWAYS,
+            earliest: earliest::Earliest::Unknown,
             applied_index: 0,
             log_time_ms: i64::MIN,
             counters: Counters::default(),

@@ -350,6 +350,11 @@ impl Cluster {
                 let sizes = local.look(self, ShardId(shard), deadline, ShardState::stored_sizes);
                 messages::to_bytes(sizes.await.map_err(|problem| failed(problem.detail))?)
             }
+            Ask::DeletedFrom { shard, kept, own } => {
+                let look = move |state: &ShardState| state.deleted_from(kept, &own);
+                let deleted = local.look(self, ShardId(shard), deadline, look);
+                messages::to_bytes(deleted.await.map_err(|problem| failed(problem.detail))?)
+            }
             Ask::Changes { shard, since } => {
                 let changes = local.changes(self, ShardId(shard), since, deadline).await;
                 messages::to_bytes(changes.map_err(|problem| failed(problem.detail))?)

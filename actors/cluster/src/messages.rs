@@ -19,6 +19,7 @@ use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::limits::SHARDS_MAX;
 use tallymesh_protocol::query::events::ShardEventsQuery;
 use tallymesh_protocol::query::journeys::ShardRowsQuery;
+use tallymesh_protocol::retention::{OwnRetention, Times};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_replica::{AppendError, AppendOutcome, ReplicaReport, SentPart};
 use tallymesh_storage::journeys::RawRowsQuery;
@@ -156,6 +157,10 @@ pub enum Ask {
     DeadLetters { tenant: Tenant, asked: LetterRequest },
     /// Answered, without content, once the shards that the receiver leads have its settings.
     AwaitSettings,
+    /// Asks a leader which windows its shard may have deleted. Answered by
+    /// [`tallymesh_protocol::completeness::DeletedFrom`], or by `None` if the shard does not have
+    /// this retention.
+    DeletedFrom { shard: u16, kept: Times, own: Box<OwnRetention> },
 }
 
 /// A Raft group as described by its leader.

@@ -24,10 +24,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::NodeId;
 use tallymesh_peer::names::NodeName;
-use tallymesh_protocol::completeness::WholeSince;
+use tallymesh_protocol::completeness::{DeletedFrom, WholeSince};
 use tallymesh_protocol::definition::MetricDefinition;
 use tallymesh_protocol::hot::HotEvents;
-use tallymesh_protocol::log_format::{FORMAT_LAST_BY_VALUE, FORMAT_OUTAGES};
+use tallymesh_protocol::log_format::{FORMAT_EARLIEST, FORMAT_LAST_BY_VALUE, FORMAT_OUTAGES};
 use tallymesh_protocol::retention::OwnWhole;
 use tallymesh_protocol::schema::{Schema, Version};
 use tallymesh_protocol::shard_settings::{IdAging, ShardSettings};
@@ -294,6 +294,12 @@ pub enum MetaCommand {
     /// Narrows the times that a metric has not counted. There are none until every member's build
     /// knows this command ([`FORMAT_UNCOUNTED`](tallymesh_protocol::log_format::FORMAT_UNCOUNTED)).
     NarrowUncounted(Narrowing),
+    /// What the shards had deleted when they had the settings of this version. Proposed only when
+    /// every member's build knows this command ([`FORMAT_EARLIEST`]).
+    ConfirmGaps {
+        settings_version: u64,
+        deleted: DeletedFrom,
+    },
     /// A command that a client asked for, with its entry for the audit log.
     #[serde(rename = "recorded")]
     Audited {
@@ -396,7 +402,8 @@ impl MetaState {
         let last_by_value = self.all_read(FORMAT_LAST_BY_VALUE);
         let id_aging =
             if self.all_read(FORMAT_OUTAGES) { IdAging::WhileRunning } else { IdAging::Always };
-        Some(ShardSettings { last_by_value, id_aging, ..self.settings.clone()? })
+        let records_earliest = self.all_read(FORMAT_EARLIEST);
+        Some(ShardSettings { last_by_value, id_aging, records_earliest, ..self.settings.clone()? })
     }
 
     /// Shards with a replica placed on this member.

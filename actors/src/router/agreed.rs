@@ -3,6 +3,7 @@
 //! configuration file.
 
 mod decide;
+mod retention;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

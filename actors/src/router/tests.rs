@@ -50,6 +50,7 @@ fn settings() -> ShardSettings {
         definitions: Vec::new(),
         cardinality: None,
         last_by_value: false,
+        records_earliest: false,
         id_aging: Default::default(),
     }
 }

@@ -165,6 +165,7 @@ pub fn settings(plan: &Plan) -> ShardSettings {
         definitions: Vec::new(),
         cardinality: plan.keys_max.map(budget),
         last_by_value: true,
+        records_earliest: true,
         id_aging: IdAging::WhileRunning,
     }
 }

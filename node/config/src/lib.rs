@@ -164,6 +164,7 @@ impl Config {
             definitions: self.metrics.clone(),
             cardinality: Some(CardinalityBudget::from(&self.cardinality).part(self.cluster.shards)),
             last_by_value: false,
+            records_earliest: false,
             id_aging: Default::default(),
         })
     }

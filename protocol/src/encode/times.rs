@@ -58,9 +58,8 @@ impl AcceptedTimes {
             ""
         };
         let detail = format!(
-            "{} is older than the {days:.0} days that are kept: {what}start a new cluster with a \
-             longer `retention.day`, `hour` and `minute`. Raising them here counts it, too, but \
-             answers about that time are marked as incomplete",
+            "{} is older than the {days:.0} days that are kept: {what}raise `retention.day`, \
+             `hour` and `minute` with `tallymesh cluster settings`, and send it again",
             rfc3339(time_ms)
         );
         Rejection::new(RejectCode::Expired, Some("timestamp"), detail)

@@ -27,8 +27,8 @@ use crate::event::batch::{people_section, raw_section};
 use crate::history::{HistoryEntry, LEAVING_PARTITIONS_MAX, Move};
 use crate::limits::ENTRY_PARTS_MAX;
 use crate::log::log_format::{
-    FORMAT, FORMAT_JOURNEYS, FORMAT_LAST_BY_VALUE, FORMAT_NUMBERED, FORMAT_OUTAGES,
-    FORMAT_PROFILES, FORMAT_RAW, FORMAT_SHARES,
+    FORMAT, FORMAT_EARLIEST, FORMAT_JOURNEYS, FORMAT_LAST_BY_VALUE, FORMAT_NUMBERED,
+    FORMAT_OUTAGES, FORMAT_PROFILES, FORMAT_RAW, FORMAT_SHARES,
 };
 use crate::replay::ReplayEntry;
 use crate::settings::shard_settings::ShardSettings;
@@ -152,6 +152,7 @@ pub fn encode_tick(log_time_ms: i64) -> Bytes {
 pub fn encode_configure(log_time_ms: i64, settings: &ShardSettings) -> Bytes {
     let json = serde_json::to_vec(settings).unwrap_or_default();
     let version = match settings.journeys {
+        _ if settings.records_earliest => FORMAT_EARLIEST,
         _ if !settings.id_aging.is_always() => FORMAT_OUTAGES,
         _ if settings.last_by_value => FORMAT_LAST_BY_VALUE,
         Some(_) => FORMAT_JOURNEYS,

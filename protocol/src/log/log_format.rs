@@ -101,5 +101,9 @@ pub const FORMAT_SHARES: u16 = 33;
 /// 34: no new entries for shards, but the last admin key stays when two are revoked at once. Only
 /// if all members run a build that does so.
 pub const FORMAT_LAST_ADMIN: u16 = 34;
+/// 35: shards record the time of their earliest event, so that a longer retention marks only what
+/// may really be gone. Keys lose a named query when it is deleted. Only if all members run a build
+/// that does so.
+pub const FORMAT_EARLIEST: u16 = 35;
 /// The newest format that this build reads.
-pub const FORMAT: u16 = FORMAT_LAST_ADMIN;
+pub const FORMAT: u16 = FORMAT_EARLIEST;

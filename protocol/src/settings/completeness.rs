@@ -21,6 +21,19 @@ pub struct WholeSince {
     pub ids_ms: Option<i64>,
 }
 
+/// The event times from which shards may have deleted windows, by grain, in UTC milliseconds.
+/// `None` if they have deleted none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedFrom(pub [Option<i64>; 3]);
+
+impl DeletedFrom {
+    /// Returns the times for the shards of both `self` and `other`.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self(std::array::from_fn(|at| self.0[at].into_iter().chain(other.0[at]).min()))
+    }
+}
+
 impl WholeSince {
     /// Nothing is missing.
     pub const ALWAYS: Self = Self { minute_ms: None, hour_ms: None, day_ms: None, ids_ms: None };
@@ -73,6 +86,16 @@ impl WholeSince {
         }
     }
 
+    /// Returns these times without those before which no window has been deleted.
+    #[must_use]
+    pub fn confirmed_by(self, deleted: DeletedFrom) -> Self {
+        let [minute_ms, hour_ms, day_ms] = Grain::ALL.map(|grain| {
+            let from_ms = deleted.0[grain as usize]?;
+            self.of(grain).filter(|since_ms| from_ms < *since_ms)
+        });
+        Self { minute_ms, hour_ms, day_ms, ..self }
+    }
+
     /// Returns how far back from `now_ms` event ids are complete, given the configured
     /// `horizon_ms`.
     pub fn horizon_ms(&self, horizon_ms: u64, now_ms: i64) -> u64 {
@@ -101,6 +124,7 @@ mod tests {
             definitions: Vec::new(),
             cardinality: None,
             last_by_value: false,
+            records_earliest: false,
             id_aging: Default::default(),
         }
     }
@@ -120,6 +144,20 @@ mod tests {
         assert_eq!(lowered, again);
         let raised = lowered.changed(&settings(Some(2), 1), &settings(None, 1), hours(200));
         assert_eq!(raised.minute_ms, Some(hours(198)));
+    }
+
+    #[test]
+    fn a_gap_remains_only_where_a_shard_may_have_deleted_windows() {
+        let since = WholeSince {
+            minute_ms: Some(50),
+            hour_ms: Some(20),
+            day_ms: Some(10),
+            ids_ms: Some(7),
+        };
+        let one = DeletedFrom([Some(60), Some(20), None]);
+        assert_eq!(since.confirmed_by(one), WholeSince { ids_ms: Some(7), ..WholeSince::ALWAYS });
+        let both = one.and(DeletedFrom([Some(49), None, Some(i64::MIN)]));
+        assert_eq!(since.confirmed_by(both), WholeSince { hour_ms: None, ..since });
     }
 
     #[test]

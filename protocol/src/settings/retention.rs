@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::shard_settings::ShardSettings;
-use crate::completeness::WholeSince;
+use crate::completeness::{DeletedFrom, WholeSince};
 use crate::time::Grain;
 
 /// The retention value that means "keep forever".
@@ -231,6 +231,21 @@ impl OwnWhole {
         }
     }
 
+    /// The latest times of any metric or tenant.
+    pub fn latest(&self) -> WholeSince {
+        let pairs = self.pairs.values().flat_map(BTreeMap::values);
+        let all = self.metrics.values().chain(self.tenants.values()).chain(pairs);
+        all.fold(WholeSince::ALWAYS, WholeSince::and)
+    }
+
+    /// Forgets the times before which no window has been deleted.
+    pub fn confirm(&mut self, deleted: DeletedFrom) {
+        let pairs = self.pairs.values_mut().flat_map(BTreeMap::values_mut);
+        for since in self.metrics.values_mut().chain(self.tenants.values_mut()).chain(pairs) {
+            *since = since.confirmed_by(deleted);
+        }
+    }
+
     fn of(&self, others: WholeSince, tenant: &str, metric: &str) -> WholeSince {
         if let Some(exact) = self.pairs.get(tenant).and_then(|metrics| metrics.get(metric)) {
             return *exact;
@@ -365,6 +380,7 @@ mod tests {
             definitions: Vec::new(),
             cardinality: None,
             last_by_value: false,
+            records_earliest: false,
             id_aging: Default::default(),
         }
     }

@@ -39,6 +39,9 @@ pub struct ShardSettings {
     /// No operator sets this either.
     #[serde(default, skip_serializing_if = "IdAging::is_always")]
     pub id_aging: IdAging,
+    /// Whether a shard records the time of its earliest event. Switched on like `last_by_value`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub records_earliest: bool,
 }
 
 /// Which time counts towards [`ShardSettings::dedup_horizon_ms`].
@@ -95,6 +98,7 @@ impl ShardSettings {
     #[must_use]
     pub fn followed_by(&self, mut wanted: Self) -> Self {
         wanted.last_by_value |= self.last_by_value;
+        wanted.records_earliest |= self.records_earliest;
         if wanted.id_aging.is_always() && !self.id_aging.is_always() {
             wanted.id_aging = IdAging::WhileRunning;
         }

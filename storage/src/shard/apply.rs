@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::command::{CommandBody, CommandError, CommandView, PartView};
+use tallymesh_protocol::completeness::DeletedFrom;
 use tallymesh_protocol::event::batch::{
     self, ArchivedShardBatch, BATCH_ALIGN, BatchError, raw_section,
 };
@@ -15,6 +16,7 @@ use tallymesh_protocol::profile::ProfileChanges;
 use tallymesh_protocol::shard_settings::ShardSettings;
 use tallymesh_protocol::time::DAY_MS;
 
+use super::earliest::Earliest;
 use super::keys::{Admitted, KeyId};
 use super::late::LateRows;
 use super::{ShardState, window_settings};
@@ -193,10 +195,16 @@ impl ShardState {
         }
         self.windows.set_settings(window_settings(&settings));
         self.replays.set_settings(window_settings(&settings));
+        if settings.records_earliest && self.counters.events == 0 {
+            self.earliest = Earliest::NO_EVENTS;
+            // An older build may have recorded gaps.
+            self.whole_since = self.whole_since.confirmed_by(DeletedFrom::default());
+        }
         // The first settings cannot leave gaps, because no earlier retention has deleted windows.
         if self.is_configured() {
+            let change = [&self.settings, &settings];
             self.whole_since =
-                self.whole_since.changed(&self.settings, &settings, self.log_time_ms);
+                self.earliest.whole_since(self.whole_since, change, self.log_time_ms);
         }
         if settings.keeps_raw() && !self.settings.keeps_raw() && self.counters.events > 0 {
             self.raw.begin(self.log_time_ms);
@@ -359,6 +367,7 @@ impl ShardState {
         let derived_events = batch.derived_events.as_slice();
         let keeps_raw = self.settings.keeps_raw();
         let mut skipped = Vec::new();
+        let mut earliest_ms = i64::MAX;
         let mut hashes = [0u128; INSERT_CHUNK];
         for (chunk, ids) in batch.ids.chunks(INSERT_CHUNK).enumerate() {
             for (hash, id) in hashes.iter_mut().zip(ids) {
@@ -401,6 +410,7 @@ impl ShardState {
                     self.replays.append(self.log_time_ms, row, &self.keys);
                 }
                 late.note(row.time_ms);
+                earliest_ms = earliest_ms.min(row.time_ms);
                 counts.counted += 1;
                 self.counters.id_sum = self.counters.id_sum.wrapping_add(hash as u64);
                 self.counters.older_than_horizon += u64::from(row.time_ms < oldest_ms);
@@ -443,6 +453,7 @@ impl ShardState {
             *self.other_rows.entry(id).or_default() += rows[entry as usize];
         }
         self.running_checksum.rows(rows_sum);
+        self.earliest.note(earliest_ms);
         if let Some(oldest_ms) = late.finish() {
             self.recent_late.note(self.log_time_ms, oldest_ms);
         }

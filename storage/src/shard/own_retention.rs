@@ -41,7 +41,8 @@ impl ShardState {
                 let is_shorter = all.of_grain(grain).is_none_or(|all_ms| own_ms < all_ms);
                 let of = is_shorter.then(|| named(metric))?;
                 let before_ms = self.windows.expires_before_ms(&of, grain, own_ms)?;
-                Some((of, before_ms))
+                // A deletion of nothing would still be remembered as a gap.
+                self.earliest.may_be_before(before_ms).then_some((of, before_ms))
             });
             let due: Vec<(OfMetric, i64)> = due.take(METRICS_AT_ONCE).collect();
             let Some((first, before_ms)) = due.first() else { continue };

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::changes::{ChangeFeed, ChangesSave};
+use super::earliest::Earliest;
 use super::keys::{KeyId, KeyTable, KeysManifest, KeysSave};
 use super::late::RecentLate;
 use super::replay::{Replays, ReplaysSave, SavedReplays};
@@ -31,6 +32,7 @@ pub struct ShardSave {
     log_time_ms: i64,
     settings: ShardSettings,
     whole_since: WholeSince,
+    earliest: Earliest,
     recent_late: RecentLate,
     counters: Counters,
     running_checksum: u64,
@@ -131,6 +133,7 @@ impl ShardSave {
                 .into_iter()
                 .chain(self.dedup.clock().checksum_words())
                 .chain(since)
+                .chain((!self.earliest.is_unknown()).then(|| self.earliest.ms() as u64))
                 .chain(counted)
                 .chain(others)
                 .chain(parts)
@@ -179,6 +182,7 @@ impl ShardSave {
             log_time_ms: self.log_time_ms,
             settings: self.settings,
             whole_since: self.whole_since,
+            earliest: self.earliest,
             recent_late: self.recent_late,
             counters: self.counters,
             trail: self.running_checksum,
@@ -226,6 +230,7 @@ impl ShardState {
             log_time_ms: self.log_time_ms,
             settings: self.settings.clone(),
             whole_since: self.whole_since,
+            earliest: self.earliest,
             recent_late: self.recent_late.at(self.log_time_ms),
             counters: self.counters,
             running_checksum: self.running_checksum.hash(),
@@ -392,6 +397,7 @@ impl ShardState {
             used_keys: manifest.used_keys.clone(),
             settings,
             whole_since: manifest.whole_since,
+            earliest: manifest.earliest,
             saved_index: Some(manifest.applied_index),
             late: LateChanges::begin().into(),
             recent_late: manifest.recent_late.clone(),

@@ -136,6 +136,9 @@ impl MetaState {
             }
             MetaCommand::Spread { place, spread } => self.spread(place, spread),
             MetaCommand::Set(change) => self.set(change),
+            MetaCommand::ConfirmGaps { settings_version, deleted } => {
+                self.confirm_gaps(settings_version, deleted)
+            }
             MetaCommand::EvictWindows { grain, before_ms } => {
                 self.evicted = self.evicted.after_eviction(grain, before_ms);
                 self.whole_since = self.whole_since.after_eviction(grain, before_ms);

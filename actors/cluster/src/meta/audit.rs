@@ -367,6 +367,7 @@ impl Subject {
             | MetaCommand::Widened { .. }
             | MetaCommand::Alerts(_)
             | MetaCommand::NarrowUncounted(_)
+            | MetaCommand::ConfirmGaps { .. }
             | MetaCommand::Audited { .. } => None,
         }
     }

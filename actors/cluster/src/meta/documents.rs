@@ -9,7 +9,9 @@ use std::sync::{Arc, OnceLock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tallymesh_peer::limits::MESSAGE_BYTES_MAX;
-use tallymesh_protocol::log_format::{FORMAT_LOST, FORMAT_PROGRESS, FORMAT_SHARES};
+use tallymesh_protocol::log_format::{
+    FORMAT_EARLIEST, FORMAT_LOST, FORMAT_PROGRESS, FORMAT_SHARES,
+};
 use tallymesh_protocol::tenant::Tenant;
 
 use super::MetaState;
@@ -24,6 +26,8 @@ pub const DOCUMENTS_MAX: usize = 1_000;
 pub const ANNOTATIONS_MAX: usize = 5_000;
 /// The document kind for notes on charts.
 pub const ANNOTATIONS: &str = "annotations";
+/// The document kind for saved named queries.
+pub const QUERIES: &str = "queries";
 /// The document kind for the column lists of data lake files. Nodes write these and only ever
 /// append, so earlier versions are not kept.
 pub const COLUMNS: &str = "columns";
@@ -276,6 +280,9 @@ impl MetaState {
             if there.is_some() {
                 self.documents.named(&tenant, &kind).remove(&name);
                 self.end_links_of(&tenant, &kind, &name);
+                if kind == QUERIES && self.all_read(FORMAT_EARLIEST) {
+                    self.end_query(&tenant, &name);
+                }
             }
             return Ok(());
         };

@@ -166,6 +166,16 @@ impl MetaState {
         });
     }
 
+    /// Renames a deleted named query to `deleted:NAME` in the keys that may run it, so that they do
+    /// not apply to a later query of the same name. The keys stay, as they may have other uses.
+    pub(super) fn end_query(&mut self, tenant: &Tenant, name: &str) {
+        let keys = Arc::make_mut(&mut self.keys).values_mut().filter(|key| key.tenant == *tenant);
+        for query in keys.flat_map(|key| &mut key.narrowing.queries).filter(|query| *query == name)
+        {
+            *query = format!("deleted:{name}");
+        }
+    }
+
     /// Whether there is a permanent admin key other than `but`. Once the first key exists, access
     /// requires a key.
     pub fn has_admin_key(&self, but: Option<&str>) -> bool {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tallymesh_protocol::cardinality::CardinalityBudget;
+use tallymesh_protocol::completeness::DeletedFrom;
 use tallymesh_protocol::hot::HotSettings;
 use tallymesh_protocol::log_format::{
     FORMAT_JOURNEYS, FORMAT_OWN_RETENTION, FORMAT_RAW, FORMAT_SHARES,
@@ -172,7 +173,7 @@ impl MetaState {
         }
     }
 
-    /// Records which data the previous retention has already dropped.
+    /// Records which data the previous retention may have dropped.
     fn keep_whole(&mut self, before: &OwnRetention, at_ms: i64) {
         let after = self.own_retention();
         let Some(settings) = self.settings.as_ref().filter(|_| *before != after) else { return };
@@ -186,6 +187,24 @@ impl MetaState {
             &after.others.put_into(plain),
             at_ms,
         );
+    }
+
+    /// Keeps of the gaps that [`Self::keep_whole`] has recorded only those in which shards may have
+    /// deleted windows.
+    ///
+    /// # Errors
+    /// The settings have changed again, so that shards may have deleted more.
+    pub(super) fn confirm_gaps(
+        &mut self,
+        settings_version: u64,
+        deleted: DeletedFrom,
+    ) -> Result<(), String> {
+        if settings_version != self.settings_version {
+            return Err("the settings have changed again".to_owned());
+        }
+        self.whole_since = self.whole_since.confirmed_by(deleted).and(&self.evicted);
+        self.own_whole.confirm(deleted);
+        Ok(())
     }
 
     /// # Errors

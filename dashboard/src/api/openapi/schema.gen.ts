@@ -2025,7 +2025,8 @@ export interface paths {
          * Change the cluster's settings
          * @description All nodes apply the change almost immediately, without a restart. A longer retention period or
          *     deduplication horizon is not retroactive. Data that was already deleted remains unknown and is
-         *     never reported as zero.
+         *     never reported as zero. A change of the retention is answered when all shards have it, or after
+         *     ten seconds with a warning.
          */
         put: operations["change_settings"];
         post?: never;
@@ -6351,6 +6352,11 @@ export interface components {
              * @description Version of the settings, incremented on every change.
              */
             version: number;
+            /**
+             * @description What a longer retention does not bring back, and whether some shard has not confirmed it, in
+             *     words. A dry run does not ask the shards.
+             */
+            warnings: string[];
         };
         /** @description A settings update. */
         SettingsRequest: {

@@ -8,9 +8,10 @@ use axum::body::Body;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tallymesh_cluster::meta::MetaCommand;
 use tallymesh_cluster::meta::settings::{Copies, SettingsChange};
+use tallymesh_cluster::meta::{MetaCommand, MetaState};
 use tallymesh_protocol::error::{ErrorCode, Problem};
+use tallymesh_protocol::time::{Grain, rfc3339};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -82,6 +83,9 @@ struct SettingsChanged {
     /// What is kept for a shorter time than before, in words. Older data is deleted for good, so
     /// check this with `dry_run` first.
     shortened: Vec<String>,
+    /// What a longer retention does not bring back, and whether some shard has not confirmed it, in
+    /// words. A dry run does not ask the shards.
+    warnings: Vec<String>,
 }
 
 fn current(app: &App) -> Settings {
@@ -152,6 +156,58 @@ fn change_of(
     Ok((change, config.retention.shortened_since(&before.retention)))
 }
 
+/// Waits for the shards to have a new retention, and returns what the operator should know.
+async fn settle_retention(app: &App) -> Vec<String> {
+    let settled = app.router.settle_retention().await;
+    let gaps = gaps(app.router.agreed().state(), app.now_ms());
+    let unconfirmed = settled.err().map(|why| {
+        let advice = ". Repeat this change before you import history";
+        format!(
+            "not all shards have confirmed the new retention ({why}); they apply it as soon as \
+             they can{}",
+            if gaps.is_empty() { "" } else { advice }
+        )
+    });
+    unconfirmed.into_iter().chain(gaps).collect()
+}
+
+/// Warns if a change keeps journey rows for longer, which does not reach back.
+fn journeys_warning(app: &App, change: &SettingsChange) -> Option<String> {
+    let before_ms = app.router.agreed().settings().journeys?.kept_ms?;
+    let after_ms = change.shards.as_ref()?.journeys?.kept_ms;
+    after_ms.is_none_or(|after_ms| after_ms > before_ms).then(|| {
+        let cutoff_ms = Grain::Day.floor(app.now_ms().saturating_sub_unsigned(before_ms).max(0));
+        format!(
+            "events before {} get no journey rows, even if they are imported later. For those, set \
+             `retention.journeys` to 0s and back, which loses the rows of expired raw events",
+            rfc3339(cutoff_ms)
+        )
+    })
+}
+
+/// Describes the times within the retention whose windows may have been deleted.
+fn gaps(state: &MetaState, now_ms: i64) -> Vec<String> {
+    let (kept, mut gaps) = (state.own_retention().longest(), Vec::new());
+    for (grain, name) in [(Grain::Minute, "minutes"), (Grain::Hour, "hours"), (Grain::Day, "days")]
+    {
+        let kept_from_ms = kept.of_grain(grain).map(|ms| now_ms.saturating_sub_unsigned(ms));
+        let of_all = state.whole_since.of(grain).filter(|ms| Some(*ms) > kept_from_ms);
+        let of_some =
+            state.own_whole.latest().of(grain).filter(|ms| Some(*ms) > of_all.max(kept_from_ms));
+        let result = if grain == Grain::Day { "are incomplete" } else { "have coarser windows" };
+        for (whose, since_ms) in [("", of_all), (" of some metrics", of_some)] {
+            gaps.extend(since_ms.map(|since_ms| {
+                format!(
+                    "{name}{whose} before {} may have been deleted already: answers about that \
+                     time {result}, also for events that are imported later",
+                    rfc3339(Grain::Minute.floor(since_ms))
+                )
+            }));
+        }
+    }
+    gaps
+}
+
 /// Get the cluster's settings
 ///
 /// Returns the settings that are shared by all nodes and can be changed at runtime. All other
@@ -168,7 +224,8 @@ async fn get_settings(State(app): State<AppState>) -> Json<Settings> {
 ///
 /// All nodes apply the change almost immediately, without a restart. A longer retention period or
 /// deduplication horizon is not retroactive. Data that was already deleted remains unknown and is
-/// never reported as zero.
+/// never reported as zero. A change of the retention is answered when all shards have it, or after
+/// ten seconds with a warning.
 #[utoipa::path(
     put,
     path = "/v1/settings",
@@ -195,11 +252,16 @@ async fn change_settings(
         let command = MetaCommand::Set(SettingsChange::copies(copies));
         shortened.extend(cluster.shortened_by(command).await.map_err(|why| refused(&app, why))?);
     }
+    let journeys = journeys_warning(&app, &change);
     let steps = app
         .router
         .change_settings(&caller.author(), change, request.dry_run)
         .await
         .map_err(|why| refused(&app, why))?;
+    let is_of_retention = request.set.keys().any(|name| name.starts_with("retention."));
+    let mut warnings =
+        if is_of_retention && !request.dry_run { settle_retention(&app).await } else { Vec::new() };
+    warnings.extend(journeys);
     let Settings { version, settings } = current(&app);
     Ok(Json(SettingsChanged {
         dry_run: request.dry_run,
@@ -207,5 +269,6 @@ async fn change_settings(
         settings,
         steps: named(&app, &steps),
         shortened,
+        warnings,
     }))
 }

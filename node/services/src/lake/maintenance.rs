@@ -316,7 +316,11 @@ impl History {
         if let Some(Some(entry)) = look(router, shard, deleting).await {
             return apply(router, shard, &entry, &[]).await;
         }
-        round.has_room() && round.run().await
+        if !round.has_room() {
+            // This writes no file, and is how an operator makes room.
+            return self.apply_own_retention(router, shard, now_ms).await;
+        }
+        round.run().await
     }
 
     /// Tells a shard of exceptions to the retention, and has the windows of such metrics expire.

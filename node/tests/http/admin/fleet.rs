@@ -372,6 +372,11 @@ async fn one_entry_grows_to_three_and_nothing_is_restarted() {
         assert_eq!(agreed.state().tenants, tenants);
         assert_eq!(agreed.settings().retention_minute_ms, Some(30 * 24 * HOUR_MS as u64));
     }
+    // No shard has an event that is old enough to have expired.
+    nodes[2].set(json!({"retention.minute": "7y"})).await;
+    for node in &nodes {
+        assert_eq!(node.node().app().router.agreed().state().whole_since.minute_ms, None);
+    }
     stop(&mut nodes).await;
 }
 

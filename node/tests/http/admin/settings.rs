@@ -3,7 +3,9 @@
 
 use reqwest::Method;
 use serde_json::{Value, json};
+use tallymesh_node::config::RetentionException;
 use tallymesh_node::config::units::{Keep, Period};
+use tallymesh_protocol::hash::ShardId;
 use tallymesh_protocol::time::{Grain, HOUR_MS, rfc3339};
 use tallymesh_storage::clock::{Clock, SystemClock};
 
@@ -255,7 +257,9 @@ async fn a_longer_retention_holds_from_the_change_on() {
     })
     .await;
 
-    node.set(json!({"retention.minute": "90d"})).await;
+    let raised = node.put_json("/v1/settings", &json!({"set": {"retention.minute": "90d"}})).await;
+    let gaps = raised.body["warnings"].as_array().expect("a list");
+    assert!(gaps.len() == 1 && gaps[0].to_string().contains("minutes before"), "{raised:?}");
     for round in 0..2 {
         let (from, to) = (rfc3339(hour), rfc3339(hour + HOUR_MS));
         let whole = node.get(&format!("/v1/query?metric=a&from={from}&to={to}")).await;
@@ -275,6 +279,69 @@ async fn a_longer_retention_holds_from_the_change_on() {
             .await;
         assert_ne!(promql.body["data"]["result"][0]["value"][1], "0", "{promql:?}");
         node.restart_with(|_| {}).await;
+    }
+}
+
+/// Whatever was counted before, nothing of it was old enough to expire, so there is no gap.
+#[tokio::test(flavor = "multi_thread")]
+async fn history_is_complete_if_the_retention_is_raised_before_the_import() {
+    let mut node = TestNode::start_with(|config| {
+        let minute = Some(Keep::For(Period::days(1)));
+        let short = RetentionException { minute, ..RetentionException::default() };
+        config.retention.metrics = [("a".to_owned(), short)].into();
+    })
+    .await;
+    let old = Grain::Hour.floor(SystemClock::new().wall_ms()) - 10 * 365 * 24 * HOUR_MS;
+    let events =
+        json!([{"event": "a", "event_id": "new"}, {"event": "a", "timestamp": old + 60_000}]);
+    assert_eq!(node.post_json("/v1/events", &events).await.counts().1, 1, "one is too old");
+    node.restart_with(|_| {}).await;
+
+    let set = json!({"set": {
+        "retention.minute": "20y", "retention.hour": "20y", "retention.day": "forever",
+        "retention.metrics": "{}"
+    }});
+    let raised = node.put_json("/v1/settings", &set).await;
+    assert_eq!(raised.body["warnings"], json!([]), "{raised:?}");
+    assert_eq!(node.post_json("/v1/events", &events).await.counts().1, 1, "one is a duplicate");
+    let (from, to) = (rfc3339(old + 60_000), rfc3339(old + 120_000));
+    for metric in ["a", "*"] {
+        let minute =
+            node.get(&format!("/v1/query?metric={metric}&from={from}&to={to}&step=1m")).await;
+        assert_eq!(
+            (&minute.body["data"][0]["values"]["count"], &minute.body["receipt"]["complete"]),
+            (&json!(1), &json!(true)),
+            "{minute:?}"
+        );
+        node.restart_with(|_| {}).await;
+    }
+
+    let rows = node.put_json("/v1/settings", &json!({"set": {"retention.journeys": "20y"}})).await;
+    assert!(rows.body["warnings"].to_string().contains("no journey rows"), "{rows:?}");
+
+    // Now there is something to lose.
+    node.set(json!({"retention.minute": "1y", "retention.hour": "1y", "retention.day": "1y"}))
+        .await;
+    for _ in 0..2 {
+        let raised = node.put_json("/v1/settings", &set).await;
+        assert_eq!(raised.body["warnings"].as_array().map(Vec::len), Some(3), "{raised:?}");
+    }
+    let gone = node.get(&format!("/v1/query?metric=a&from={from}&to={to}")).await;
+    assert_ne!(gone.body["receipt"]["complete"], true, "{gone:?}");
+}
+
+/// A shard that is stopped with the old exception deletes by it when it starts again.
+#[tokio::test(flavor = "multi_thread")]
+async fn shards_have_a_new_exception_by_the_time_that_it_is_confirmed() {
+    let node = TestNode::start().await;
+    let router = &node.node().app().router;
+    for own in [r#"{ a = { raw = "1h" } }"#, r#"{ a = { raw = "7d" } }"#, "{}"] {
+        node.set(json!({"retention.metrics": own})).await;
+        let wanted = router.agreed().state().own_retention();
+        for shard in (0..router.shards()).map(ShardId) {
+            let has_it = router.local().glance(shard, |state| state.keeping_raw(&wanted).is_none());
+            assert_eq!(has_it, Some(true), "{own} in shard {shard}");
+        }
     }
 }
 

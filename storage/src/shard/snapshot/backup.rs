@@ -145,7 +145,8 @@ fn lengthen_retention(manifest: &mut Manifest, wanted: &ShardSettings, own: &Own
     if let Some((rows, wanted)) = after.journeys.as_mut().zip(wanted.journeys) {
         rows.kept_ms = wanted.kept_ms;
     }
-    manifest.whole_since = manifest.whole_since.changed(before, &after, manifest.log_time_ms);
+    manifest.whole_since =
+        manifest.earliest.whole_since(manifest.whole_since, [before, &after], manifest.log_time_ms);
     manifest.settings = after;
     manifest.raw.keep_own(own, manifest.log_time_ms);
 }

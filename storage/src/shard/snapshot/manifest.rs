@@ -20,6 +20,7 @@ use crate::profiles::ProfilesManifest;
 use crate::raw::RawManifest;
 use crate::shard::Counters;
 use crate::shard::changes::ChangesManifest;
+use crate::shard::earliest::Earliest;
 use crate::shard::keys::{KeyId, KeysManifest};
 use crate::shard::late::RecentLate;
 use crate::shard::replay::ReplaysManifest;
@@ -57,7 +58,9 @@ const VERSION_LOST: u32 = 14;
 /// 15: staged history files; written if there are any.
 const VERSION_STAGED: u32 = 15;
 /// 16: ids that do not age during outages; written once that is switched on.
-const VERSION: u32 = 16;
+const VERSION_OUTAGES: u32 = 16;
+/// 17: the time of the earliest event; written once that is switched on.
+const VERSION: u32 = 17;
 const VERSION_MIN: u32 = 1;
 const HEADER_BYTES: usize = 32;
 /// Offset from which the CRC covers the manifest.
@@ -71,6 +74,8 @@ pub struct Manifest {
     pub settings: ShardSettings,
     #[serde(default, skip_serializing_if = "is_always")]
     pub whole_since: WholeSince,
+    #[serde(default, skip_serializing_if = "Earliest::is_unknown")]
+    pub earliest: Earliest,
     /// Needs no new version, because an older build may drop it.
     #[serde(default, skip_serializing_if = "RecentLate::is_empty")]
     pub recent_late: RecentLate,
@@ -130,7 +135,8 @@ impl Manifest {
         let has_moved =
             !self.windows.history.is_none() || self.keys.changes > 0 || self.used_keys.is_some();
         match (has_moved, self.answers.is_empty()) {
-            _ if !self.settings.id_aging.is_always() => VERSION,
+            _ if self.settings.records_earliest => VERSION,
+            _ if !self.settings.id_aging.is_always() => VERSION_OUTAGES,
             _ if !self.windows.history.staged.is_empty() => VERSION_STAGED,
             _ if !self.windows.history.lost.is_empty() => VERSION_LOST,
             _ if self.settings.last_by_value => VERSION_LAST_BY_VALUE,

@@ -96,6 +96,9 @@ pub async fn run(args: SettingsArgs) -> Result<(), CliError> {
     if !args.dry_run && args.output.format == Format::Table {
         eprintln!("Set: {}. All nodes use this from now on.", args.set.join(", "));
     }
+    for text in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        eprintln!("Warning: {text}.");
+    }
     Ok(())
 }
 

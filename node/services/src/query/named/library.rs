@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tallymesh_actors::ShardRouter;
 use tallymesh_cluster::meta::documents::Document;
+pub use tallymesh_cluster::meta::documents::QUERIES;
 use tallymesh_protocol::error::{ErrorCode, Problem};
 use tallymesh_protocol::tenant::Tenant;
 use tallymesh_storage::disk::unless_missing;
@@ -19,8 +20,6 @@ use utoipa::ToSchema;
 
 use super::{Engine, RowCache, TEXT_BYTES_MAX};
 
-/// The document kind under which saved queries are stored.
-pub const QUERIES: &str = "queries";
 /// Maximum length of a name, in bytes.
 pub const NAME_BYTES_MAX: usize = 80;
 /// Maximum number of files that are read from the directory.

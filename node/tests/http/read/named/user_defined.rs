@@ -276,6 +276,16 @@ async fn a_key_may_be_for_one_query_alone() {
             .problem(),
         (422, "bad_parameter")
     );
+
+    // Another query of the same name may show what the key was never meant to see.
+    let both = json!({"scopes": ["query"], "queries": ["daily", "other"]});
+    let both = answer(node.request(Method::POST, "/v1/keys").bearer_auth(admin).json(&both)).await;
+    let both = both.body["key"].as_str().expect("made");
+    assert_eq!(status(both, Method::GET, "/v1/named/other").await, 200);
+    assert_eq!(status(admin, Method::DELETE, "/v1/named/other").await, 200);
+    assert_eq!(status(admin, Method::PUT, "/v1/named/other").await, 200);
+    assert_eq!(status(both, Method::GET, "/v1/named/other").await, 403);
+    assert_eq!(status(both, Method::GET, "/v1/named/daily").await, 200);
 }
 
 async fn save(node: &TestNode, name: &str, sql: String) {
